@@ -198,31 +198,12 @@ def test_skipped_default_systems_are_named(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("times", "cores", "split", "warns"),
-    [
-        ("fixed:1/50/50/50", 2, "label", True),
-        ("fixed:1/50/50/50", 2, "iid", True),
-        ("fixed:1/50/50/50", 4, "label", False),
-        ("fixed:1", 2, "label", False),
-    ],
+    ("times", "cores", "warns"),
+    [("fixed:1/50/50/50", 2, True), ("fixed:1/50/50/50", 4, False), ("fixed:1", 2, False)],
 )
-def test_threads_that_take_turns_warn(times, cores, split, warns, monkeypatch):
+def test_threads_that_take_turns_warn(times, cores, warns, monkeypatch):
     monkeypatch.setattr(simulated_schemes, "cpu_count", lambda: cores)
     trace = ag.simulate("pure", times, n_workers=4, steps=100)
-    problem = ag.problems.Softmax("digits", n_workers=4, split=split)
     with warnings.catch_warnings(record=True, action="always") as caught:
-        simulated_schemes.warn_of_turns(trace, problem)
+        simulated_schemes.warn_of_turns(trace)
     assert ["--workers 4 --times" in str(item.message) for item in caught] == [True] * warns
-
-
-@pytest.mark.parametrize(
-    ("times", "split", "warns"),
-    [("fixed:1/200", "label", True), ("fixed:1/200", "iid", False), ("gamma:1/3", "label", False)],
-)
-def test_long_turns_warn_despite_enough_cores(times, split, warns, monkeypatch):
-    monkeypatch.setattr(simulated_schemes, "cpu_count", lambda: 2)
-    trace = ag.simulate("pure", times, n_workers=2, steps=1000)
-    problem = ag.problems.Softmax("digits", n_workers=2, split=split)
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        simulated_schemes.warn_of_turns(trace, problem)
-    assert ["turns of up to 200 steps" in str(item.message) for item in caught] == [True] * warns

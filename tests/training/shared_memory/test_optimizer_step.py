@@ -114,6 +114,7 @@ class Overtaken(ag.Problem):
     """All-ones gradients. Worker 1 reads x_0, and writes after 20 steps of worker 0."""
 
     dim, n_workers, x0 = 4, 2, np.zeros(4)
+    is_split = False  # so no thread waits for the other
 
     def __init__(self):
         self.both, self.slow_thread = threading.Barrier(2), None

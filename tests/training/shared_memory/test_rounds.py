@@ -1,6 +1,8 @@
-"""With more threads than cores, a run on non-IID data proceeds in short rounds."""
+"""A run on non-IID data proceeds in short rounds, whether or not the cores are free."""
 
 from __future__ import annotations
+
+import time
 
 import numpy as np
 import pytest
@@ -15,9 +17,11 @@ pytestmark = pytest.mark.slow
 N_THREADS, ROUND_JOBS = 6, 4
 
 
-@pytest.fixture(autouse=True)
-def two_cores(monkeypatch):
-    monkeypatch.setattr(rounds, "cpu_count", lambda: 2)
+@pytest.fixture(autouse=True, params=[2, N_THREADS], ids=["few cores", "busy cores"])
+def n_cores(request, monkeypatch):
+    """The number of cores that asgrad sees. The machine may have fewer."""
+    monkeypatch.setattr(rounds, "cpu_count", lambda: request.param)
+    return request.param
 
 
 def make_problem(split="contiguous", n_workers=N_THREADS, **options):
@@ -39,7 +43,7 @@ def count_steps(run):
 @pytest.mark.parametrize("record", [True, False])
 @pytest.mark.parametrize("scheme", ["leashed", "locked", "hogwild", "downpour", "lap"])
 def test_run_reaches_the_optimum_of_all_shards(scheme, record):
-    """A round moves the model by at most γ · 4 · (1 + 3 + 5) = 0.07; the shards are 2 apart."""
+    """Two rounds move the model by at most γ · 8 · (1 + 3 + 5) = 0.14; the shards are 2 apart."""
     run = train(make_problem(batch=1), scheme, record=record, steps=4800)
     assert run.model[0] == pytest.approx(5.5, abs=0.3)
 
@@ -50,12 +54,12 @@ def test_lazy_regularizer_reaches_the_optimum_of_all_shards():
     assert run.model[0] == pytest.approx(5.5 / 2, abs=0.3)
 
 
-def test_no_thread_gets_a_round_ahead_and_the_run_replays():
+def test_no_thread_gets_far_ahead_and_the_run_replays(n_cores):
     problem = make_problem()
     run = train(problem, steps=1000)
     order = run.trace.jobs.worker[run.trace.contributions.job]
     counts = np.cumsum(order[:, None] == np.arange(N_THREADS), axis=0)
-    assert np.ptp(counts, axis=1).max() <= ROUND_JOBS
+    assert np.ptp(counts, axis=1).max() <= ROUND_JOBS * (1 + (n_cores == N_THREADS))
     assert ag.replay(run.trace, problem, 0.002).models[:, 0].tolist() == run.model.tolist()
 
 
@@ -65,6 +69,18 @@ def test_balanced_run_pauses_and_resumes_within_a_round(scheme, tmp_path):
     train(make_problem(), scheme, steps=N_THREADS * 2001, **options)
     run = train(make_problem(), scheme, steps=N_THREADS * 2007, resume=True, **options)
     assert count_steps(run).tolist() == [2007] * N_THREADS
+
+
+def test_thread_that_often_loses_its_core_keeps_its_weight():
+    """The optimum of the two shards is 0.5. Eight steps move the model by at most 0.008."""
+
+    def gradient(x, worker, draw):
+        if worker == 1 and draw % 50 == 0:
+            time.sleep(0.01)
+        return x - worker
+
+    problem = ag.Problem(gradient=gradient, loss=lambda x: x @ x, x0=[0.5], n_workers=2)
+    assert train(problem, steps=2000).model[0] == pytest.approx(0.5, abs=0.02)
 
 
 def test_error_in_a_gradient_wakes_the_waiting_threads():
@@ -80,7 +96,8 @@ def test_error_in_a_gradient_wakes_the_waiting_threads():
     ("make", "expected"),
     [
         (make_problem, ROUND_JOBS),
-        (lambda: make_problem(n_workers=2), NEVER),
+        (lambda: make_problem(n_workers=2), ROUND_JOBS),
+        (lambda: make_problem(n_workers=1), NEVER),
         (lambda: make_problem("iid"), NEVER),
         (lambda: make_problem("shared"), NEVER),
         (lambda: ag.problems.Quadratic([1.0], n_workers=3, heterogeneity=1.0), ROUND_JOBS),
@@ -88,5 +105,5 @@ def test_error_in_a_gradient_wakes_the_waiting_threads():
         (lambda: ag.Problem(gradient=lambda x: x, loss=sum, dim=1, n_workers=3), NEVER),
     ],
 )
-def test_threads_run_freely_on_iid_data_or_enough_cores(make, expected):
+def test_threads_run_freely_only_on_iid_data(make, expected):
     assert rounds.choose_round_length(make()) == expected

@@ -52,9 +52,11 @@ class SharedMemory:
 
     Notes
     -----
-    **More threads than cores.** Unless the data is shared or split at random, the threads then
-    wait for each other after every four jobs, and `downpour` also merges at that point. Otherwise
-    the model would fit the shard of the thread that ran last. This costs microseconds per job.
+    **Non-IID data.** Unless the data is shared or split at random, no thread gets more than eight
+    jobs ahead of another. Otherwise, whenever a thread lacks a free core, the model would fit the
+    shard of the thread that ran last. The slowest thread therefore sets the pace, and waiting costs
+    microseconds per job. With more threads than cores, the limit is four jobs. A `downpour` thread
+    merges before it sleeps.
 
     **Stepsizes.** A thread evaluates the schedule and the stepsize rule when it numbers its step,
     and `leashed` does so again on every retry. `downpour` supports neither, because it numbers

@@ -1,7 +1,11 @@
+# mypy: allow-untyped-defs
 """Rounds that limit how far a thread of a shared-memory run gets ahead of the others.
 
-With more threads than cores, the operating system runs each thread for thousands of cheap jobs at a
+Unless each thread has a free core, the operating system runs it for thousands of cheap jobs at a
 time. On non-IID data, the model would then fit the shard of the thread that ran last.
+
+Sleeping and waking cost more than a round of cheap jobs. If there are enough cores, a thread
+therefore stays in its compiled loop, at most two rounds ahead, until another has to be waited for.
 """
 
 from __future__ import annotations
@@ -11,15 +15,28 @@ import threading
 import numpy as np
 
 from asgrad._base.system import cpu_count
+from asgrad.kernels import noinline
+from asgrad.kernels.atomics import compare_and_swap, load_atomic, nanoseconds, store_atomic
 from asgrad.methods.memory.constants import NEVER
 from asgrad.problems.base import Problem
 from asgrad.problems.partitioned import PartitionedProblem
 from asgrad.training.missing_workers import has_shared_data
-from asgrad.training.shared_memory.buffers import DRAW, DRAW_LIMIT, STOP, WORKER
+from asgrad.training.shared_memory.buffers import (
+    DRAW,
+    DRAW_LIMIT,
+    LAST_DRAW,
+    LINE,
+    N_ROUNDS,
+    ROUND_END,
+    ROUND_LENGTH,
+    STOP,
+    WORKER,
+)
 
 # Softmax on digits, split by label, 8 threads on 2 cores: the accuracy is 20% without rounds, 92%
 # with 16 jobs, and 97% with 4 or fewer. Rounds of 4 cost about 5 µs per job.
 _ROUND_JOBS = 4
+_SPIN_NANOSECONDS = 200_000  # longer than a thread takes to wake, or they would sleep in turns
 
 
 def has_iid_data(problem: Problem) -> bool:
@@ -30,7 +47,29 @@ def has_iid_data(problem: Problem) -> bool:
 
 def choose_round_length(problem: Problem) -> int:
     """Return the number of jobs per thread and round; NEVER if the threads can run freely."""
-    return NEVER if problem.n_workers <= cpu_count() or has_iid_data(problem) else _ROUND_JOBS
+    return NEVER if problem.n_workers == 1 or has_iid_data(problem) else _ROUND_JOBS
+
+
+@noinline
+def begin_own_round(cells, cursor):
+    """Begin a thread's next round once all have begun its last. Return False if it must sleep.
+
+    A thread that has spun for too long sets ROUND_END to its own count. The others stop there too.
+    """
+    own, deadline = N_ROUNDS + cursor[WORKER] * LINE, 0
+    while cursor[DRAW] < cells[LAST_DRAW] and cells[own] < load_atomic(cells, ROUND_END):
+        slowest = cells[own]
+        for other in range(N_ROUNDS, cells.size, LINE):
+            slowest = min(slowest, load_atomic(cells, other))
+        if slowest == cells[own]:
+            store_atomic(cells, own, slowest + 1)
+            cursor[DRAW_LIMIT] = min(cursor[DRAW] + cells[ROUND_LENGTH], cells[LAST_DRAW])
+            return True
+        if deadline == 0:
+            deadline = nanoseconds() + _SPIN_NANOSECONDS
+        elif nanoseconds() > deadline:
+            compare_and_swap(cells, ROUND_END, NEVER, cells[own])
+    return False
 
 
 class Rounds:
@@ -51,6 +90,8 @@ class Rounds:
     def __init__(self, cursors: list[np.ndarray], cells: np.ndarray, length: int, share: int):
         self._cursors, self._cells = cursors, cells
         self._length, self._share = length, share
+        cells[ROUND_LENGTH] = length
+        self._may_spin = length < NEVER and len(cursors) <= cpu_count()
         self._finished: set[int] = set()
         self._changed = threading.Condition()
 
@@ -58,6 +99,8 @@ class Rounds:
         """Begin a round. No thread may be running a job."""
         draws = [int(cursor[DRAW]) for cursor in self._cursors]
         last = self._share if min(draws) < self._share else NEVER
+        self._cells[LAST_DRAW], self._cells[N_ROUNDS:] = last, 0
+        self._cells[ROUND_END] = NEVER if self._may_spin else 0
         for cursor, draw in zip(self._cursors, draws, strict=True):
             cursor[DRAW_LIMIT] = min(draw + self._length, last)
 
@@ -76,6 +119,7 @@ class Rounds:
                 self.begin()
                 self._changed.notify_all()
             self._changed.wait_for(lambda: worker not in self._finished or self._cells[STOP] != 0)
+            self._finished.discard(worker)  # after a pause, it may go on without the others
         return bool(self._cells[STOP] == 0)
 
     def wake(self) -> None:

@@ -12,12 +12,9 @@ from asgrad.kernels import is_builtin
 from asgrad.methods import Pure
 from asgrad.methods.memory import SharedMemory
 from asgrad.methods.recipes import Recipe
-from asgrad.problems import Problem
 from asgrad.trace import Trace
-from asgrad.training.shared_memory.rounds import has_iid_data
 
 _MIN_ROUNDS = 10  # steps per thread; in a shorter run, the threads are still starting
-_LONG_TURN = 25  # steps per thread; a longer delay means that the thread had no core
 
 
 def split_scheme(recipe: Recipe, workers: object) -> tuple[Recipe, SharedMemory]:
@@ -46,22 +43,13 @@ def split_scheme(recipe: Recipe, workers: object) -> tuple[Recipe, SharedMemory]
     return replace(recipe, method=Pure(), named=None), workers
 
 
-def warn_of_turns(trace: Trace, problem: Problem) -> None:
-    """Warn if the delays show that the threads ran in turns, for lack of free cores."""
+def warn_of_turns(trace: Trace) -> None:
+    """Warn if the delays show that the threads ran in turns, for lack of cores."""
     n_threads = trace.n_workers
     n_cores = cpu_count()
     if not trace.is_recorded or trace.n_steps < _MIN_ROUNDS * n_threads:
         return
-    if n_threads <= n_cores:
-        is_biased = problem.is_split and not has_iid_data(problem)
-        delays = trace.delays if is_biased else np.zeros(0)
-        if 2 * delays[delays > _LONG_TURN * n_threads].sum() > delays.sum():
-            warn(
-                f"train: the threads ran in turns of up to {delays.max()} steps, probably because "
-                "the cores were busy. On non-IID data, each turn biases the model; use --split iid."
-            )
-        return
-    if np.median(trace.delays) >= min(n_cores, (n_threads - 1) / 2):
+    if n_threads <= n_cores or np.median(trace.delays) >= min(n_cores, (n_threads - 1) / 2):
         return
     warn(
         f"train: {n_threads} threads ran in turns on {pluralize(n_cores, 'core')}, so their delays "
