@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -31,7 +32,8 @@ from asgrad.serving.flower import transport
 from asgrad.serving.flower.node_slots import NodeSlots
 from asgrad.serving.flower.run_folder import verify_flower_run
 from asgrad.trace import JobStatus
-from asgrad.training import StopReason
+from asgrad.trace.format_versions import CHECKPOINT_FORMAT
+from asgrad.training import StopReason, checkpoint
 from support.job_accounting import Account
 from support.shown_output import check_output, find_block
 from support.waiting import LIMIT, wait_for, wait_until
@@ -996,7 +998,7 @@ def test_weights_that_clients_make_negative_are_trained(tmp_path):
 def test_negative_array_in_a_checkpoint_without_the_list_of_variances(
     is_variance, tmp_path, monkeypatch, error_line
 ):
-    """Earlier releases stored neither that list nor the round. Only a known variance raises."""
+    """Version 7 stored neither that list nor the round. Only a known variance raises."""
     session = asgrad.serving.flower.session.FlowerSession
     name, state = "bn.running_var" if is_variance else "log_var", session.state
 
@@ -1009,6 +1011,7 @@ def test_negative_array_in_a_checkpoint_without_the_list_of_variances(
 
     with monkeypatch.context() as patch:
         patch.setattr(session, "state", get_old_state)
+        patch.setattr(checkpoint, "CHECKPOINT_FORMAT", replace(CHECKPOINT_FORMAT, version=7))
         train(jobs=4)
     if is_variance:
         assert "looks like a variance" in error_line(partial(train, jobs=6, resume=True))

@@ -31,6 +31,8 @@ _RULE_KEYS = {
 """The settings by which releases up to 0.16.0 selected the rules of a run."""
 _DEPARTURE = re.compile(r"worker \d+, draw \d+: left")
 """Served runs of 0.1c list orderly departures among the failures."""
+_VARIANCE = re.compile(r"(?:^|, )([^,]*(?:running|moving)_(?:var|variance)(?::\d+)?): ")
+"""Finds the names of BatchNorm's variances in the list of a Flower model's arrays."""
 
 
 def _from_v2(checkpoint: dict[str, Any]) -> dict[str, Any]:
@@ -96,6 +98,9 @@ def _from_v7(checkpoint: dict[str, Any]) -> dict[str, Any]:
         buffers = state.pop("buffers", {})  # up to 0.3.0, they were lists
         if arrays:
             arrays = arrays | {f"session:{name}": np.array(v) for name, v in buffers.items()}
+    elif "nodes" in (facts.get("workers") or {}):  # Flower did not store the possible variances
+        variances = _VARIANCE.findall(old["problem"].get("arrays", ""))
+        facts["workers"] = {"variances": variances} | facts["workers"]
     return {"metadata": metadata | {"settings": settings, "facts": facts}, "arrays": arrays}
 
 
