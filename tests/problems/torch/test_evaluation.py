@@ -206,8 +206,9 @@ MODULES = {
 @pytest.mark.parametrize("name", MODULES)
 def test_metrics_match_module_at_in_eval_mode(name, test):
     problem = TorchProblem(
-        MODULES[name](), CROSS, ROWS, n_workers=2, batch=8, test=test, evaluation_batch=16
-    )
+        MODULES[name](), CROSS, ROWS, n_workers=2, batch=8, test=test, evaluation_batch=16,
+        fixed_buffers=name == "own",
+    )  # fmt: skip
     run = ag.train(problem, ag.methods.Sync(), 0.3, steps=80)  # its result is deterministic
     inputs, labels = ROWS if test is None else test
     with torch.no_grad():
