@@ -59,3 +59,11 @@ def test_available_memory_respects_ulimit(monkeypatch, name, used):
 def test_available_memory_respects_cgroups(monkeypatch):
     monkeypatch.setattr(system, "cgroup_free_memory", lambda resident: 0)
     assert available_memory() == 0
+
+
+def test_memory_is_unknown_without_proc(monkeypatch):
+    def fail():
+        raise psutil.NoSuchProcess(1)
+
+    monkeypatch.setattr(psutil, "Process", fail)
+    assert available_memory() == math.inf

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import csv
 import gzip
+from compression import zstd
 
 import pytest
 
@@ -130,5 +132,23 @@ def test_file_that_exceeds_memory_is_rejected(read, error_line, monkeypatch):
 
 
 def test_long_cell_is_rejected(read, error_line):
-    assert "field larger than" in error_line(lambda: read(f"worker,seconds\n0,{'1' * 200_000}\n"))
-    assert "field larger than" in error_line(lambda: read("x" * 200_000))
+    cell = "long text\n" * 110_000
+    assert "field larger than" in error_line(lambda: read(f'worker,seconds\n0,"{cell}"\n'))
+
+
+def test_zstandard_may_begin_with_a_skippable_frame(read):
+    skipped = bytes.fromhex("502a4d18 04000000") + b"size"
+    assert read(skipped + zstd.compress(TABLE.encode())) == [[1.5, 0.25], [1250.5]]
+
+
+def test_cell_may_fill_a_line(read):
+    limit = csv.field_size_limit()
+    assert read(f"worker,seconds,log\n1,2,{'a b ' * 50_000}\n2,3,c\n") == [[2], [3]]
+    assert csv.field_size_limit() == limit
+
+
+def test_uncertain_encoding_shows_a_word(tmp_path):
+    (path := tmp_path / "t.csv").write_bytes("x,y\n1,Sì\n5,No\n3,No\n".encode("cp1252"))
+    guessed, given = (ag.problems.load(path, label="y", encoding=e) for e in (None, "cp1252"))
+    assert f"if {guessed.class_names[1]!r} is garbled, give the option encoding" in guessed.notes[0]
+    assert (given.class_names, given.notes[0]) == (("No", "Sì"), "t.csv: the encoding is cp1252")

@@ -69,3 +69,9 @@ def test_only_folders_are_removed_from_labels():
     assert without_folders('from-table:path="/a b/c,d.csv"') == "from-table:path=c,d.csv"
     assert without_folders("from-run:run=/a/b+links:latency=1") == "from-run:run=b+links:latency=1"
     assert without_folders("fixed:seconds=1/2/5") == "fixed:seconds=1/2/5"
+
+
+def test_report_does_not_name_the_folder_of_its_author(project):
+    command(f"train {INPUTS} --on virtual --out runs/r")
+    assert "old place" in Path("runs/r/config.toml").read_text()
+    assert "old place" not in Path("runs/r/report.html").read_text("utf-8")

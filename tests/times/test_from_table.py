@@ -40,7 +40,7 @@ def test_workers_are_sorted_numerically_or_alphabetically(written):
     rows = ROWS.replace("10,", "4,")
     assert columns(written(rows)) == [[1.5, 2.5], [0.0], [4.0, 5.0]]
     assert columns(written("worker,seconds\n10,4\n9,1\n8,2\n")) == [[2.0], [1.0], [4.0]]
-    assert columns(written("worker,seconds\nw2,4\nw10,1\n")) == [[1.0], [4.0]]
+    assert columns(written("worker,seconds\nw2,4\nw10,1\nv,3\n")) == [[3.0], [4.0], [1.0]]
 
 
 def test_custom_column_names(written):

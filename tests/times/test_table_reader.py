@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import decimal
+import json
 import re
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from pyarrow import parquet
 
 from asgrad.errors import AsgradError
 from asgrad.times import FromTable, table_reader
+from asgrad.times.measured import describe_tables, read_as_stored
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_warnings")]
 
@@ -62,7 +64,7 @@ def read(tmp_path_factory):
         ("hostname,elapsedMs\nn1,250\nn1,90000\nn2,1500\n", {}),
         ("pc,t_ms\nn1,250\nn1,90000\nn2,1500\n", {"worker": "pc", "seconds": "t_ms"}),
         ("worker,t\nn1,250\nn1,90000\nn2,1500\n", {"seconds": "t", "unit": "ms"}),
-        ("worker,time_min\nn1,.25\nn1,90\nn2,1.5\n", {"seconds": "time_min"}),
+        ("worker,time_min\nn1,.25\nn1,90\nn2,1.5\n", {"seconds": "time_min", "unit": "s"}),
         ("worker,start,end,seconds\nn1,0,9,.25\nn1,0,9,90\nn2,0,9,1.5\n", {}),
         ("worker,begin,finish\nn1,1700000000.1,1700000000.35\nn1,1,91\nn2,0,1.5\n", {}),
         ("worker,start_ms,end_ms\nn1,1700000000000,1700000000250\nn1,0,9e4\nn2,0,1500\n", {}),
@@ -258,7 +260,7 @@ def test_unicode_forms_are_one_worker(read):
         ("worker;seconds\na;1,250 ms\n", "'1,250' is ambiguous"),
         ("worker,start,end\na,2,1\n", "with start <= end, got '2' and '1'"),
         ("worker,start,end\na,1700000000000,1700000000250\n", "as in unit=ms"),
-        ("host,rank,seconds\na,0,1\n", "'worker'. Valid: host, rank, seconds"),
+        ("host,rank,seconds\na,0,1\n", "'host', 'rank'; name one with worker="),
         ("step,gpu0 (it/s),gpu1 (it/s)\n1,4,1\n2,4.1,0.9\n", "'gpu0 (it/s)' is a rate"),
         ("host,queue_duration,train_time\na,31,12\nb,2,40\n", "or 'train_time' may hold"),
         ("gpu,latency\n0,0.41\n1,0.95\n", "name the columns with worker= and seconds="),
@@ -362,3 +364,55 @@ def test_reading_does_not_import_pandas(tmp_path):
     (path := tmp_path / "t.csv").write_text("worker;seconds\n;ms\nn1;2,5\nn1;\n\nn2;3 s\n")
     code = f"import sys, asgrad; asgrad.times.FromTable({str(path)!r}).measured()"
     subprocess.run([sys.executable, "-c", f"{code}; sys.exit('pandas' in sys.modules)"], check=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "seconds"),
+    [("latency_ms_mean", 0.12), ("timing_us/step", 12e-5), ("time_ms_min", 0.12), ("min_time", 120),
+     ("train/sec_per_step", 120), ("us_latency", 120)],
+)  # fmt: skip
+def test_unit_inside_a_name(read, name, seconds):
+    assert read(f"rank,{name}\n0,120\n", seconds=name) == {"0": [seconds]}
+
+
+def test_min_may_be_minutes_or_a_minimum(read):
+    with pytest.raises(AsgradError, match="may be in min; give its unit"):
+        read("rank,duration_min\n0,2\n", seconds="duration_min")
+    assert read("rank,duration_min\n0,2\n", seconds="duration_min", unit="min") == {"0": [120]}
+
+
+@pytest.mark.parametrize("name", ["tokens_per_second_per_gpu", "samples/sec/gpu", "it/s (mean)"])
+def test_rate_with_further_words_is_an_error(read, name):
+    with pytest.raises(AsgradError, match="is a rate"):
+        read(f"rank,{name}\n0,120\n", seconds=name)
+
+
+@pytest.mark.parametrize("is_parquet", [False, True])
+def test_unfinished_jobs_are_skipped(read, is_parquet):
+    log = {
+        "NodeList": ["n10", "n10", "n2", "None assigned", "n2"],
+        "State": ["COMPLETED", "FAILED", "CANCELLED by 7", "PENDING", "COMPLETED"],
+        "Elapsed": ["00:02:00", "00:00:01", "00:00:00", "00:00:00", "00:01:00"],
+    }
+    text = "\n".join(map("|".join, [log, *zip(*log.values(), strict=True)]))
+    found = read(log if is_parquet else text, note="skipped 3 jobs whose 'State' is")
+    assert list(found.items()) == [("n2", [60]), ("n10", [120])]
+
+
+def test_stored_reading_keeps_its_jobs_and_order(tmp_path):
+    (path := tmp_path / "t.csv").write_text(
+        "worker,status,seconds\nw2,ok,2\nw10,failed,1\nw10,ok,3"
+    )
+    times = FromTable(str(path))
+    readings = json.loads(describe_tables([times])["times_readings"])
+    for expected in [[2], [3]], [[1, 3], [2]]:
+        read_as_stored([times], {"times_readings": json.dumps(readings)})
+        assert [each.tolist() for each in times.measured()] == expected
+        for decisions in readings.values():  # as 0.17.0 stored them
+            decisions.pop("by value", None)
+            decisions.pop("unfinished 1", None)
+
+
+def test_times_in_utc_and_a_running_job(read):
+    start = "a,2026-03-04 10:00:00 UTC"
+    assert read(f"node,start,end\n{start},2026-03-04 10:01:30 UTC\n{start},Unknown") == {"a": [90]}

@@ -125,9 +125,11 @@ def available_memory() -> float:
     """
     import psutil
 
-    resident = psutil.Process().memory_info().rss
-    free: float = psutil.virtual_memory().available
-    return min(free, free_address_space(), cgroup_free_memory(resident))
+    with suppress(psutil.Error, OSError):
+        resident = psutil.Process().memory_info().rss
+        free: float = psutil.virtual_memory().available
+        return min(free, free_address_space(), cgroup_free_memory(resident))
+    return math.inf  # it is unknown without /proc
 
 
 def free_address_space() -> float:
@@ -140,7 +142,8 @@ def free_address_space() -> float:
             if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
                 import psutil
 
-                free = min(free, limit - getattr(psutil.Process().memory_info(), used, 0))
+                with suppress(psutil.Error, OSError):
+                    free = min(free, limit - getattr(psutil.Process().memory_info(), used, 0))
     return max(free, 0)
 
 

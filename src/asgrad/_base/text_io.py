@@ -36,7 +36,9 @@ def open_decompressed(path: str | Path) -> Iterator[Any]:
 
     with open(path, "rb") as named, open(named.fileno(), "rb", closefd=False) as raw:
         try:
-            with xopen(raw, "rb", threads=0) as file:  # without a name, the content decides
+            # Without a name, the content decides, but xopen misses Zstandard's skippable frames.
+            kind = "zst" if raw.peek(4)[1:4] == b"\x2a\x4d\x18" else None
+            with xopen(raw, "rb", threads=0, format=kind) as file:
                 yield file
         except OSError, ValueError, MemoryError:
             raise
@@ -44,10 +46,12 @@ def open_decompressed(path: str | Path) -> Iterator[Any]:
             raise OSError(str(error)) from error
 
 
-def read_text(caller: str, path: str | Path, encodings: Sequence[str] = ()) -> tuple[str, str]:
-    """Return the text of a file and its encoding, which is "utf-8" for any form of Unicode.
+def read_text(
+    caller: str, path: str | Path, encodings: Sequence[str] = ()
+) -> tuple[str, str, bool]:
+    """Return the text of a file, its encoding, and whether the detector is unsure of that.
 
-    If `encodings` are given, a file that is not in Unicode has one of them.
+    Any form of Unicode is called "utf-8". If `encodings` are given, other files have one of them.
 
     Raises
     ------
@@ -62,7 +66,7 @@ def read_text(caller: str, path: str | Path, encodings: Sequence[str] = ()) -> t
     except Exception as error:  # each decompressor has its own errors
         reason = getattr(error, "strerror", None) or short_repr(str(error))[1:-1]
         raise AsgradError(f"{caller}: {path} cannot be read: {reason}.") from error
-    encoding = _detect_encoding(content, encodings)
+    encoding, is_unsure = _detect_encoding(content, encodings)
     try:
         text = content.decode(encoding).removeprefix("\ufeff") if encoding else "\0"
     except UnicodeDecodeError as error:
@@ -75,7 +79,7 @@ def read_text(caller: str, path: str | Path, encodings: Sequence[str] = ()) -> t
         raise AsgradError(f"{caller}: {path} is not a text file; save it as CSV.")
     if _JSON.match(text):
         raise AsgradError(f"{caller}: {path} is JSON, which is not supported; save it as CSV.")
-    return text, "utf-8" if encoding in _UNICODE else encoding
+    return text, "utf-8" if encoding in _UNICODE else encoding, is_unsure
 
 
 def list_encodings(names: Iterable[str], known: str = "utf-8") -> list[str]:
@@ -100,8 +104,8 @@ def parse_encoding(caller: str, encoding: object) -> str:
     return name
 
 
-def _detect_encoding(content: bytes | bytearray, encodings: Sequence[str]) -> str:
-    """Return Python's name for the encoding of `content`, or "" if it is binary."""
+def _detect_encoding(content: bytes | bytearray, encodings: Sequence[str]) -> tuple[str, bool]:
+    """Return Python's name for the encoding of `content`, "" if it is binary, and any doubt."""
     # Numbers and repetitions would mislead the detector, so it gets the distinct words. With
     # several bytes per character, as in UTF-16, they cannot be split before decoding.
     file, words, is_wide = BytesIO(content), dict[bytes, None](), b"\0" in content
@@ -109,7 +113,7 @@ def _detect_encoding(content: bytes | bytearray, encodings: Sequence[str]) -> st
         if not block.isascii():
             words |= dict.fromkeys(block.translate(_WORD_BREAKS).split())
     if not (sample := content if is_wide else b" ".join(words)):
-        return "utf-8"  # ASCII has nothing to detect, and importing the detector takes 25 ms
+        return "utf-8", False  # importing the detector takes 25 ms
     import chardet
 
     found = chardet.detect(
@@ -120,8 +124,9 @@ def _detect_encoding(content: bytes | bytearray, encodings: Sequence[str]) -> st
         compat_names=False,
         include_encodings=[*_UNICODE, *encodings] if encodings else None,
         no_match_encoding=encodings[-1] if encodings else "cp1252",
-    )["encoding"]
-    return codecs.lookup(found).name if found else ""
+    )
+    is_unsure = found["confidence"] < chardet.MINIMUM_THRESHOLD and len(encodings) != 1
+    return codecs.lookup(found["encoding"]).name if found["encoding"] else "", is_unsure
 
 
 @contextmanager

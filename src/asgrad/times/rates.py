@@ -82,7 +82,7 @@ class FromRates(Measured):
                     f"FromRates: {self.path}: every worker needs a period with a finite rate > 0, "
                     f"but {short_repr(name)} sends {log[-1][1]:g} bytes in all."
                 )
-        names = sort_names("FromRates", self.source, logs)
+        names = sort_names("FromRates", self.source, logs, vars(self)["_is_by_value"])
         vars(self)["_names"] = tuple(names)
         return [np.array(logs[name]).T.ravel() for name in names]
 
@@ -105,8 +105,9 @@ class FromRates(Measured):
         except UnknownNameError as error:
             raise UnknownNameError(f"{error} {_FORMAT}") from None
         vars(self)["_notes"] = grid.notes
-        if encoding := grid.layout.get("encoding"):
-            vars(self)["_readings"] = {key: {"encoding": encoding}}
+        by_value = vars(self)["_is_by_value"] = stored is None or "by value" in stored.get(key, {})
+        found = {"encoding": grid.layout.get("encoding"), "by value": by_value}
+        vars(self)["_readings"] = {key: {name: value for name, value in found.items() if value}}
         for location, name, cells in rows:
             prefix = f"FromRates: {location}"
             if names_aggregate(name):

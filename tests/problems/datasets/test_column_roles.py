@@ -260,3 +260,33 @@ def test_drop_and_features_override_the_choice(error_line):
         ({"features": ["x"], "drop": ["k"]}, "cannot be combined"),
     ]:
         assert message in error_line(lambda o=options: load(frame, label="y", **o))
+
+
+@pytest.mark.parametrize("name", ["ID#", "Row Id.", "id_patient", "idPatient", "ID number"])
+def test_identifier_in_any_spelling_is_dropped(name):
+    table = NOISE.assign(**{name: 1000 + 7 * ROWS})
+    assert load(table, label="y").columns == KEPT
+
+
+@pytest.mark.parametrize("name", ["idle", "humid", "grid_no", "Ideal"])
+def test_name_that_only_contains_id_is_a_feature(name):
+    assert name in load(NOISE.assign(**{name: 1000 + 7 * ROWS}), label="y").columns
+
+
+@pytest.mark.parametrize("form", ["%Y%m%dT%H%M%SZ", "%d%b%Y", "%d%b%y:%H:%M:%S", "%Y-%b-%d"])
+def test_compact_dates_are_dropped(form):
+    days = pd.Timestamp("2024-06-20") + pd.to_timedelta(ROWS % 30, "D")
+    assert load(NOISE.assign(sold=days.strftime(form)), label="y").columns == KEPT
+
+
+@pytest.mark.parametrize(
+    "variants",
+    [
+        [f"{size / 10} {name}" for size in range(10, 22) for name in ("TSI", "TDI")],
+        [*(f"{size / 10} TSI" for size in range(10, 21)), "2.0 TDI"],
+        [f"{1 + i / 10:.1f} {['TSI', 'TDI', 'MPI', 'dCi', 'HDi', 'GT'][i % 6]}" for i in range(30)],
+    ],
+)
+def test_variants_with_a_number_are_categories(variants):
+    columns = load(NOISE.assign(engine=np.resize(variants, N)), label="y").columns
+    assert set(columns) == {*KEPT, *(f"engine={variant}" for variant in variants)}

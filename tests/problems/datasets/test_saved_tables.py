@@ -104,7 +104,7 @@ def test_random_table_in_a_random_dialect_is_read_back(
 def test_valid_utf8_is_always_right(tmp_path_factory, text, is_late):
     text = "x\n" * (150_000 if is_late else 1) + text
     (path := tmp_path_factory.mktemp("text") / "t").write_bytes(text.encode())
-    assert read_text("test", path) == (text, "utf-8")
+    assert read_text("test", path)[:2] == (text, "utf-8")
 
 
 @pytest.mark.parametrize("encoding", TOWNS)

@@ -91,3 +91,15 @@ def test_ambiguous_outages_are_rejected_with_rows_that_settle_them():
         find_absent_owners("2,0,100")
     assert find_absent_owners("2,0,100\n4,0,0")[1] == [1]
     assert find_absent_owners("2,0,100\n0,0,0")[1] == [2]
+
+
+def test_repeated_text_in_parts_is_not_expanded():
+    from asgrad._base.tables.grid import Grid
+    from asgrad._base.tables.typed_table import read_typed_table
+
+    texts = ["a" * 10_000, "b" * 10_000] * 40
+    TABLE.assign(text=texts).to_parquet("parts/part-0.parquet")
+    TABLE.assign(text=None).to_parquet("parts/part-1.parquet")
+    column = read_typed_table(Grid("data", "parts"), Path("parts")).columns[2]
+    assert column.array.to_pylist() == texts + [None] * 80
+    assert column.array.nbytes < 30_000

@@ -306,3 +306,32 @@ def test_formatted_empty_cells_do_not_count(tmp_path, monkeypatch):
     sheet.parent.save(path := tmp_path / "t.xlsx")
     monkeypatch.setattr("asgrad._base.tables.grid.MAX_TABLE_CELLS", 100)
     check(read(path))
+
+
+@pytest.mark.parametrize("unit", [1, 1000])
+def test_total_of_amounts_before_they_were_rounded_is_skipped(save, unit):
+    amounts = VALUES // 1 + 0.4
+    rows = [[f"shop {i}", *row] for i, row in enumerate((unit * amounts.round()).tolist())]
+    total = ["Total", *(unit * amounts.sum(axis=0).round()).tolist()]
+    assert read(save([HEADER, *rows, total])).labels.tolist() == [row[3] for row in rows]
+
+
+@pytest.mark.parametrize("place", [0, 5, 11])
+def test_single_house_in_average_condition_is_data(save, place):
+    rows = [[("Good", "Poor")[i % 2], *row] for i, row in enumerate(VALUES.tolist())]
+    rows[place][0] = "Average"
+    assert read(save([HEADER, *rows])).labels.tolist() == VALUES[:, 2].tolist()
+
+
+@pytest.mark.parametrize("text", ["", "Total Recall"])
+def test_small_integers_at_their_means_are_data(save, text):
+    rows = [[("late", "")[i % 2], 1 + i % 5, 2 + i % 3, 1 + i % 7] for i in range(30)]
+    rows[15] = [text, 3, 3, 4]
+    assert read(save([HEADER, *rows])).labels.size == 30
+
+
+def test_doubt_names_the_function_that_takes_the_option(save):
+    path = save([HEADER, *ROWS, ["Total", 1, 2, 999]])
+    with pytest.raises(ValueError, match=r"doubtful_rows= in ag\.problems\.load"):
+        LeastSquares(path, label="y")
+    assert LeastSquares(load(path, label="y", doubtful_rows="skip")).targets.size == 12

@@ -35,7 +35,8 @@ _DIGITS = {
 _MONTH = r"(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
 _DATE = re.compile(
     r"([a-z]+, )?(\d{1,4}([-/.]) ?\d\d?\3 ?\d{1,4}"
-    rf"|\d\d?\.?[- ]{_MONTH}[- ,]+\d{{2,4}}|{_MONTH} \d\d?,? \d{{4}}|\d\d?:\d\d)([T ,:.].*)?",
+    rf"|\d\d?\.?[- /]?{_MONTH}[- ,/]*\d{{2,4}}|{_MONTH} \d\d?,? \d{{4}}|\d\d?:\d\d"
+    rf"|\d{{4}}-{_MONTH}-\d\d?|(19|20)\d{{6}}[T _]\d{{4,6}}(Z|[+-]\d{{4}})?)([T ,:.].*)?",
     re.IGNORECASE,
 )
 _FOOTNOTE_MARK = re.compile(

@@ -42,12 +42,22 @@ def split_unit(title: str) -> tuple[str, Decimal | None]:
 
     The stem is in lowercase with underscores. The unit is in seconds, or None if there is none.
     """
-    words = re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).casefold())
+    words = _join_words(title).split("_")
     # Without brackets, "time_min" may be a minimum.
     is_ambiguous = words[-1:] == ["min"] and not title.endswith((")", "]"))
-    if not words or words[-1] not in UNITS or is_ambiguous:
+    if words[-1] not in UNITS or is_ambiguous:
         return "_".join(words), None
     return "_".join(words[:-1]).removesuffix("_in"), UNITS[words[-1]]
+
+
+def find_units(title: str) -> list[str]:
+    """Return the words for units in a name such as "latency_ms_mean", unlike "min_time"."""
+    return re.findall(rf"(?:^(?!min|us|h)|_)({'|'.join(UNITS)})(?=_|$)", _join_words(title))
+
+
+def _join_words(title: str) -> str:
+    """Return a name in lowercase with underscores."""
+    return "_".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).casefold()))
 
 
 def parse_seconds(cell: str, unit: Decimal) -> Decimal | None:
@@ -77,7 +87,7 @@ def parse_timestamp(cell: str, unit: Decimal, order: str) -> Decimal | None:
     if (seconds := parse_seconds(cell, unit)) is not None:
         return seconds
     try:
-        timestamp = datetime.fromisoformat(cell)
+        timestamp = datetime.fromisoformat(cell := cell.removesuffix(" UTC").removesuffix(" GMT"))
     except ValueError:
         return _parse_local_time(cell, order)
     elapsed = timestamp.replace(tzinfo=timestamp.tzinfo or UTC) - _EPOCH

@@ -118,7 +118,8 @@ class Grid:
 
     def _spell(self, option: str, *values: str) -> str:
         """Return how the user sets an option to either of two values."""
-        return _SPELLINGS[self.caller].format(option.replace("_", "-"), *values, option)
+        text = _SPELLINGS[self.caller].format(option.replace("_", "-"), *values, option)
+        return text.replace("Python", "ag.problems.load") if option == "doubtful_rows" else text
 
     def find_mark(self, index: int, trained: str = "") -> str:
         """Return a column's decimal mark, or "" if it is ambiguous.

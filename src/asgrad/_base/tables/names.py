@@ -55,12 +55,17 @@ def column_index(path: str | Path, name: str, header: Sequence[str]) -> int:
     return matches[0]
 
 
-def sort_names(caller: str, path: str, unsorted: Iterable[str]) -> list[str]:
-    """Return the worker names sorted, numerically if all are integers."""
+def order_key(name: str) -> str:
+    """Return a key that sorts runs of digits by their value: site_2 precedes site_10."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
+
+
+def sort_names(caller: str, path: str, unsorted: Iterable[str], by_value: bool) -> list[str]:
+    """Return the worker names sorted, numerically if all are integers or else `by_value`."""
     try:
         names = sorted(unsorted, key=int)
     except ValueError:
-        return sorted(unsorted)
+        return sorted(sorted(unsorted), key=order_key if by_value else None)
     if int(names[-1]) - int(names[0]) >= _MIN_ID_SPAN * len(names):
         return names
     for number, name in enumerate(names, int(names[0])):

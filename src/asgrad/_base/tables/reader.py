@@ -7,7 +7,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from io import BytesIO, StringIO, TextIOWrapper
 from itertools import chain, islice
 from pathlib import Path
@@ -38,6 +38,17 @@ _SAMPLE_ROWS = 20
 _RULE = re.compile(r"[\s:+]*---[-\s:+]*")  # below the header in Markdown and in shells
 
 
+@contextmanager
+def _allow_long_cells() -> Iterator[None]:
+    """Let a cell fill a line. The limit of `csv` is global, so it is restored."""
+    limit = csv.field_size_limit(max(MAX_LINE_BYTES, csv.field_size_limit()))
+    try:
+        yield
+    finally:
+        csv.field_size_limit(limit)
+
+
+@_allow_long_cells()
 def read_grid(grid: Grid, source: Any, fits: headers.Fits, stored: Decisions) -> Grid:
     """Fill an empty `grid` from a file, a folder of Parquet files or a data frame, and return it.
 
@@ -55,11 +66,13 @@ def read_grid(grid: Grid, source: Any, fits: headers.Fits, stored: Decisions) ->
         n_lines, width = sum(map(len, parts)), 0
     else:
         encodings = [layout.get("encoding", UNSTATED_ENCODING)] if layout else grid.encodings
-        text, encoding = read_text(grid.caller, source, encodings)
+        text, encoding, is_unsure = read_text(grid.caller, source, encodings)
         layout = layout or {"sheet": "", "separator": _find_separator(text, fits)}
         if encoding != "utf-8":
             layout = layout | {"encoding": encoding}
             grid.notes.append(f"the encoding is {encoding}")
+            if is_unsure and (word := re.search(r"[A-Za-z]{0,20}[^\0-\x7f]\w{0,20}", text)):
+                grid.notes[-1] += f"; if {word[0]!r} is garbled, give the option encoding"
         if layout["separator"] != ",":
             grid.notes.append(f"the columns are separated by {_SEPARATORS[layout['separator']]}")
         n_lines, is_quoted = max(text.count("\n"), text.count("\r")), '\n"' in text[:10_000]

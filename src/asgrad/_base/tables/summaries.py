@@ -41,9 +41,11 @@ _WORD = re.compile(rf"({'|'.join(_STATISTICS)})\.?( ?[:(].*)?", re.IGNORECASE)
 _PHRASE = re.compile(rf"({_AGGREGATE}) .+|.+ ({_AGGREGATE}):?", re.IGNORECASE)
 _NEVER_A_NAME = re.compile(r"(grand|sub)[ -]?total|zwischensumme", re.IGNORECASE)
 _MAX_FAILURES = 20  # after so many unproven rows, a word is a category such as "Average"
-_CHANCE = 2e-5
+_CHANCE, _BARE_CHANCE = 2e-5, 1e-3  # that of one row, and of all rows without text together
 _LAST_ROWS = 10  # rows at the end that are checked whatever their text
 _NEAR_SUM = 0.02  # relative error of a total that was rounded for display
+_NEAR_MEAN = 0.5  # in standard deviations
+_SMALL = 50  # the range of integers that often equal their mean by chance
 _SUMMED_COLUMNS = 20  # columns that are searched for subtotals
 
 
@@ -157,6 +159,7 @@ class _Table:
         has_text = np.full(self._n_rows, not any(column.is_text for column in self._labels))
         for column in self._labels:
             has_text |= np.array([bool(cell) for cell in column.cells])[column.codes]
+        self._n_bare = max(1, int(np.count_nonzero(~has_text)))
         last = range(max(0, self._n_rows - _LAST_ROWS), self._n_rows)
         proven: dict[int, str] = {}
         unproven = defaultdict[str, list[int]](list)
@@ -189,6 +192,12 @@ class _Table:
         if (others and all(others)) or not _WORD.fullmatch(word):
             return False
         is_beside = row - 1 in proven or row + 1 in proven
+        is_complete = not any(np.isnan(column[row]) for column in self._numbers)
+        if re.fullmatch(_CENTER, word, re.IGNORECASE) and is_complete and not is_beside:
+            # A row whose numbers are far from the means belongs to the category "Average".
+            gaps = [abs(x[row] - np.nanmean(x)) / np.nanstd(x) for x in self._evidence]
+            is_central = self._is_at_end(row, proven) and np.nanmax([0, *gaps]) < _NEAR_MEAN
+            return bool(is_central or word not in self._get_texts(row))
         return names_aggregate(word) or is_beside or self._is_at_end(row, proven)
 
     def is_footer(self, row: int, word: str, proven: dict[int, str]) -> bool:
@@ -295,21 +304,30 @@ class _Table:
                 continue
             n_cells += 1
             values = column[rows][~np.isnan(column[rows])]
-            if values.size and _is_rounded(value, statistic(values), values):
+            is_total = re.search(_TOTAL, word, re.IGNORECASE) and _is_near_sum(value, values)
+            if is_total or (values.size and _is_rounded(value, statistic(values), values)):
                 matched.append((value, values))
             elif needs_all:
                 return False
         if word:
+            small = (
+                v % 1 == 0 and np.ptp(x) < _SMALL and abs(v) <= abs(x).max() for v, x in matched
+            )
+            if pattern == _AGGREGATE and all(small):
+                are_exact = _WORD.fullmatch(word) or all(v == x.mean() for v, x in matched)
+                return bool(are_exact) and len(matched) == n_cells > 0
             return 2 * len(matched) > n_cells
         # Without a word, chance must be ruled out by the size of a sum or by the matching digits.
         varied = [(value, values) for value, values in matched if np.ptp(values) > 0]
         has_sum = any(abs(value) > 2 * np.abs(values).max() for value, values in varied)
         units = (_get_last_digit(np.array([value])) / np.ptp(values) for value, values in varied)
-        is_unlikely = len(varied) > 1 and math.prod(min(1, unit) for unit in units) < _CHANCE
+        chance = math.prod(min(1, unit) for unit in units) if len(varied) > 1 else 1
         if self._has_usual_categories(row):  # a mean may be the center point of a design
             return has_sum and len(varied) > 1
-        is_bare = bool(texts) and not any(texts)
-        return has_sum or is_unlikely or (is_bare and len(varied) > 1)
+        if texts and not any(texts) and len(varied) > 1:  # that means little in a column of remarks
+            is_only = self._n_bare == 1 and row >= self._n_rows - _LAST_ROWS
+            return has_sum or is_only or chance < max(_CHANCE, _BARE_CHANCE / self._n_bare)
+        return has_sum or chance < _CHANCE
 
     def _has_usual_categories(self, row: int) -> bool:
         """Return True if a row has text or flags, and all of them also occur in the rows above."""
@@ -350,6 +368,14 @@ def _find_block_sums(columns: Sequence[np.ndarray], is_candidate: np.ndarray) ->
 def _is_flag(column: np.ndarray) -> bool:
     """Return True for a column of 0 and 1. Its last row may be a summary."""
     return bool(np.isin(column[:-1], (0, 1)).all())
+
+
+def _is_near_sum(value: float, values: np.ndarray) -> bool:
+    """Return True if `value` may be the sum of amounts that were then rounded to `values`."""
+    if values.size < 2 or abs(value) <= np.abs(values).max():
+        return False
+    slack = _get_last_digit(values[:100]) * values.size**0.5
+    return bool(np.isclose(value, values.sum(), _NEAR_SUM, min(slack, abs(value) / 10)))
 
 
 def _is_rounded(value: float, candidates: Sequence[float], values: np.ndarray) -> bool:

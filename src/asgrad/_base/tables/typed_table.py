@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from asgrad._base.limits import check_parquet_fits, explain_exhaustion
 from asgrad._base.system import check_memory
 from asgrad._base.tables.column import Column
 from asgrad._base.tables.grid import Grid
+from asgrad._base.tables.names import order_key
 from asgrad.errors import AsgradError, describe_error, pluralize, short_repr
 
 
@@ -30,7 +30,7 @@ def find_parquet_parts(folder: Path) -> list[Path]:
     parts = [
         path for path in paths if path.suffix.lower() in (".parquet", ".pq") and path.is_file()
     ]
-    return sorted(parts, key=lambda path: re.sub(r"\d+", lambda n: n[0].zfill(20), str(path)))
+    return sorted(parts, key=lambda path: order_key(str(path)))
 
 
 def read_typed_table(grid: Grid, source: Any) -> Grid:
@@ -66,9 +66,7 @@ def _read_parquet(grid: Grid, path: Path) -> tuple[pa.Table, list[pa.Schema]]:
     grid.check_size(pq.read_metadata(path).num_rows, len(schema))
     with explain_exhaustion():
         check_parquet_fits(path)
-    # A long string that repeats is stored once, and must not be expanded.
-    strings = [field.name for field in schema if field.type in (pa.string(), pa.large_string())]
-    with pq.ParquetFile(path, read_dictionary=strings) as file:
+    with pq.ParquetFile(path, read_dictionary=_list_strings(schema)) as file:
         return file.read(columns=[field.name for field in schema if _is_flat(field)]), [schema]
 
 
@@ -89,12 +87,24 @@ def _read_parts(grid: Grid, folder: Path) -> tuple[pa.Table, list[pa.Schema]]:
     grid.check_size(sum(part.num_rows for part in metadata), len(schemas[0]))
     groups = (part.row_group(i) for part in metadata for i in range(part.num_row_groups))
     check_memory(grid.caller, f"reading {folder}", sum(group.total_byte_size for group in groups))
+    with explain_exhaustion():
+        for part in parts:
+            check_parquet_fits(part)
     paths, layout = [*map(str, parts)], {"partitioning": "hive", "partition_base_dir": str(folder)}
     keys = [f for f in dataset.dataset(paths, **layout).schema if f.name not in schemas[0].names]
     # A column may be null in one part, or integer in one and floating-point in another.
     schema = pa.unify_schemas([*schemas, pa.schema(keys)], promote_options="permissive")
     grid.notes.append(f"read {pluralize(len(parts), 'Parquet file')} as one table")
-    return dataset.dataset(paths, schema, **layout).to_table(), schemas
+    strings = {name for each in schemas for name in _list_strings(each)}
+    encoded = pa.dictionary(pa.int32(), pa.string())
+    flat = [f.with_type(encoded) if f.name in strings else f for f in schema if _is_flat(f)]
+    reader = dataset.ParquetFileFormat(dictionary_columns=strings)
+    return dataset.dataset(paths, pa.schema(flat), reader, **layout).to_table(), schemas
+
+
+def _list_strings(schema: pa.Schema) -> list[str]:
+    """Return the columns of text. A long string that repeats is stored once, and must stay so."""
+    return [field.name for field in schema if field.type in (pa.string(), pa.large_string())]
 
 
 def _convert_frame(grid: Grid, frame: Any) -> pa.Table:

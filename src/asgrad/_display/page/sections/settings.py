@@ -11,6 +11,7 @@ from asgrad._base.plugins import command_prefix
 from asgrad._base.shell import quoted
 from asgrad._display.page.components import Section
 from asgrad._display.page.context import ReportContext
+from asgrad._runs.config_paths import WRITTEN_IN
 from asgrad._runs.folder import CONFIG
 from asgrad.errors import AsgradError
 from asgrad.methods.recipes.parser import parse_label
@@ -52,9 +53,10 @@ def _format_configuration(context: ReportContext) -> str:
 
 
 def config_text(folder: Path) -> str:
-    """Return config.toml of the run in `folder`, without its checksum."""
+    """Return config.toml of the run in `folder`, without its checksum and its author's folder."""
     text = (folder / CONFIG).read_text(encoding="utf-8", errors="replace")
-    return "\n".join(line for line in text.splitlines() if not line.startswith("# whole"))
+    omitted = "# whole", f"{WRITTEN_IN} ="
+    return "\n".join(line for line in text.splitlines() if not line.startswith(omitted))
 
 
 def simulate_command(run: Trace) -> str:
