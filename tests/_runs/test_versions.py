@@ -96,7 +96,7 @@ def run(tmp_path) -> StoredTraining:
 def test_new_run_records_its_versions(run, error_line):
     assert tomllib.loads((run.folder / "config.toml").read_text())["format_version"] == 17
     metadata = read_json(run.folder / "run.json")
-    assert (metadata["schema_version"], metadata["first_release"]) == (3, ag.__version__)
+    assert (metadata["schema_version"], metadata["first_release"]) == (4, ag.__version__)
     problem = run.config.build_problem()
     assert run.compare_with_replay(problem).tolerance == 0
     write_json(run.folder / "run.json", {**metadata, "arithmetic": metadata["arithmetic"] + 1})

@@ -35,7 +35,7 @@ def test_note_lists_the_first_and_last_owners_in_worker_order():
     def get_notes(owners):
         return list_notes(LeastSquares(np.eye(len(owners)), np.arange(len(owners)), split=owners))
 
-    assert get_notes(["s2", "s9", "s10"]) == ["the workers are, in this order, 's10', 's2', 's9'"]
+    assert get_notes(["s2", "s9", "s10"]) == ["the workers are, in this order, 's2', 's9', 's10'"]
     assert get_notes([2, 0, 1]) == []  # these are the workers' indices
     (note,) = get_notes(list(range(1, 31)))
     assert "'10', 10 more, '21'" in note

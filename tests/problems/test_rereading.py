@@ -130,7 +130,7 @@ def test_training_run_keeps_its_decisions(files, tmp_path, monkeypatch):
     whole.trace.save(tmp_path / "trace")
     train(10, checkpoints=ag.Checkpoints(tmp_path / "c"))
     change_rules(monkeypatch)
-    assert (make().dim, make().targets.size) == (4, 31)
+    assert (make().dim, make().targets.size) == (5, 31)  # a feature marks the total as far
     resumed = train(20, checkpoints=ag.Checkpoints(tmp_path / "c"), resume=True)
     np.testing.assert_array_equal(resumed.model, whole.model)
     np.testing.assert_array_equal(resumed.trace.step_times, whole.trace.step_times)

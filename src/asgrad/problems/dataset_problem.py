@@ -7,7 +7,7 @@ import zlib
 from abc import abstractmethod
 from collections.abc import Callable
 from copy import copy
-from functools import cache, partial, wraps
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, ClassVar, Self, cast
 from weakref import finalize
@@ -19,7 +19,6 @@ from scipy import sparse
 from asgrad._base.limits import check_worker_count
 from asgrad._base.system import check_memory
 from asgrad._base.tables.cells import MAX_MAGNITUDE
-from asgrad._base.tables.decisions import Rebuild
 from asgrad.errors import (
     AsgradError,
     check_choice,
@@ -35,7 +34,7 @@ from asgrad.problems.datasets.caveats import note_data, note_guessing
 from asgrad.problems.datasets.dataset import Dataset, Features, check_order, with_test_labels
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.loading import DataSource, load
-from asgrad.problems.datasets.preparation import allow_rebuilding, prepare, record_preparation
+from asgrad.problems.datasets.preparation import prepare, record_preparation
 from asgrad.problems.datasets.table_options import Column, Columns, Marks
 from asgrad.problems.fingerprint import ROW_LIMIT, stored_as
 from asgrad.problems.initialization import make_x0
@@ -61,18 +60,6 @@ _PACKED_SUBSAMPLES: dict[tuple[int, Limit], Packed] = {}
 """Subsamples by the `id` of the packed indices of all samples, whose lifetime they share."""
 
 
-def _record_arguments[Constructor: Callable[..., None]](constructor: Constructor) -> Constructor:
-    """Make a constructor store its call for `rereading`. The outermost call is kept."""
-
-    @wraps(constructor)
-    def construct(self: Any, *arguments: Any, **options: Any) -> None:
-        constructor(self, *arguments, **options)
-        kind: Callable[..., Any] = type(self)
-        allow_rebuilding(self, Rebuild(partial(kind, *arguments, **options)))
-
-    return cast(Constructor, construct)
-
-
 class DatasetProblem(PartitionedProblem, CompiledProblem):
     """A compiled problem on the rows of a `Dataset`. `LinearModel` describes the parameters.
 
@@ -88,16 +75,7 @@ class DatasetProblem(PartitionedProblem, CompiledProblem):
     """After `with_sampled_evaluation`: the original problem, and the limit."""
     _row_limit: Limit | None = None
     """The limit of a linear model's `evaluation_rows`, if it omits samples."""
-    _rebuild: Rebuild | None = None
-    """Repeats the construction; see `asgrad.problems.rereading`."""
 
-    def __init_subclass__(cls, **options: Any):
-        """Make the constructor of every subclass record its arguments."""
-        super().__init_subclass__(**options)
-        if "__init__" in vars(cls):
-            cls.__init__ = _record_arguments(cls.__init__)  # type: ignore[method-assign]
-
-    @_record_arguments
     def __init__(
         self,
         data: DataSource | Features,

@@ -3,15 +3,30 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
 from copy import copy
-from functools import cached_property
-from typing import Self, cast
+from functools import cached_property, partial, wraps
+from typing import Any, Self, cast
 
+from asgrad._base.tables.decisions import Rebuild
 from asgrad.errors import AsgradError, check_integer
 from asgrad.kernels import is_builtin
 from asgrad.problems.base import Problem, describe_user_redraw
+from asgrad.problems.datasets.preparation import allow_rebuilding
 from asgrad.problems.redrawing import FIXED_NOTE, NO_REDRAW_METHOD, DataOrigin, ModelOrigin
 from asgrad.problems.samples import Samples
+
+
+def _record_arguments[Constructor: Callable[..., None]](constructor: Constructor) -> Constructor:
+    """Make a constructor store its call for `rereading`. The outermost call is kept."""
+
+    @wraps(constructor)
+    def construct(self: Any, *arguments: Any, **options: Any) -> None:
+        constructor(self, *arguments, **options)
+        kind: Callable[..., Any] = type(self)
+        allow_rebuilding(self, Rebuild(partial(kind, *arguments, **options)))
+
+    return cast(Constructor, construct)
 
 
 class PartitionedProblem(Problem):
@@ -27,6 +42,14 @@ class PartitionedProblem(Problem):
     """None unless every seed draws its own initial model."""
     _validated: tuple[PartitionedProblem, float, bool] | None = None
     """After `_with_validation`: the original problem, and the arguments."""
+    _rebuild: Rebuild | None = None
+    """Repeats the construction; see `asgrad.problems.rereading`."""
+
+    def __init_subclass__(cls, **options: Any):
+        """Make the constructor of every subclass record its arguments."""
+        super().__init_subclass__(**options)
+        if "__init__" in vars(cls):
+            cls.__init__ = _record_arguments(cls.__init__)  # type: ignore[method-assign]
 
     @property
     @abstractmethod

@@ -8,6 +8,7 @@ from numbers import Real
 import numpy as np
 from numpy.typing import ArrayLike
 
+from asgrad._base.tables.names import order_key
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -19,6 +20,7 @@ from asgrad.errors import (
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.datasets.dataset import Dataset
+from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 
 SPLITS = ("contiguous", "dirichlet", "label", "shared", "shuffled")
 
@@ -107,7 +109,7 @@ def split(
         - "shared": every worker uses all samples, which are stored once.
         - "owner": each of `data.owners` is a worker.
         - An array with the owner of each sample, as numbers or strings, with `n_workers` distinct
-          values. Owners map to workers in sorted order, which is numeric if all are digit strings.
+          values. Owners map to workers in sorted order, in which "w2" precedes "w10".
     alpha : float > 0, optional
         The concentration α of the "dirichlet" split. Default: 0.5.
     equal : bool
@@ -215,14 +217,19 @@ def _check_owner_types(owners: list[object]) -> list[object]:
     return owners
 
 
+def number_owners(owners: ArrayLike, n_rows: int | None = None) -> tuple[np.ndarray, np.ndarray]:
+    """Return the distinct `owners`, sorted as in a table of times, and each row's index."""
+    names, owner = np.unique(parse_owners(owners, n_rows), return_inverse=True)
+    is_by_value = get_stored_preparation().get("owners by value", True)
+    if names.dtype.kind == "U" and (is_by_value or all(name.isdecimal() for name in names)):
+        order = sorted(range(names.size), key=lambda i: order_key(names[i]))
+        names, owner = names[order], np.argsort(order)[owner]
+    return names, owner
+
+
 def _split_by_owner(owners: ArrayLike, n_workers: int, n_rows: int) -> Shards:
     """Return one shard for each distinct value in `owners`, which has one entry per sample."""
-    array = parse_owners(owners, n_rows)
-    names, owner = np.unique(array, return_inverse=True)
-    # Sort digit strings numerically, as tables of worker times do.
-    if names.dtype.kind == "U" and all(name.isdecimal() for name in names):
-        order = sorted(range(names.size), key=lambda i: int(names[i]))
-        names, owner = names[order], np.argsort(order)[owner]
+    names, owner = number_owners(owners, n_rows)
     if names.size != n_workers:
         raise AsgradError(
             f"split: the number of owners must equal the number of workers, got {names.size} "

@@ -1,4 +1,4 @@
-"""Runs of 0.16.0 keep the data that they were trained on, although new runs prepare it better."""
+"""Earlier runs keep the data that they were trained on, although new runs prepare it better."""
 
 import json
 import shutil
@@ -11,10 +11,11 @@ import pytest
 
 import asgrad as ag
 from asgrad._base.migrations.data_rules import may_differ
+from asgrad._base.tables.decisions import apply_readings
 from asgrad._runs.config import TrainConfig
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.problems.fingerprint import difference, fingerprint, get_stored_readings
-from asgrad.problems.rereading import match_fingerprint
+from asgrad.problems.rereading import match_fingerprint, match_trace
 from asgrad.training.stored_run import StoredTraining
 
 MODELS = Path(__file__).parents[2] / "compat/releases/a0d78a18/stored/models"
@@ -98,8 +99,9 @@ def test_table_keeps_values_that_are_far_only_in_another_split():
         scaled = np.r_[redrawn.features.toarray(), redrawn.test_features.toarray()][:, 0]
         return np.sum(scaled * fitted["scale"][0] + fitted["mean"][0] > 1e3)
 
-    assert min(map(count_outliers, range(1, 6))) < 3
     saved = fingerprint(problem)
+    match_fingerprint(problem, saved | {"preparation": '{"far values": true}'})
+    assert min(map(count_outliers, range(1, 6))) < 3
     del saved["preparation"]
     match_fingerprint(problem, saved)
     assert [*map(count_outliers, range(1, 6))] == [3] * 5
@@ -159,3 +161,66 @@ def test_run_with_test_images_that_are_now_an_error_is_built_again(tmp_path):
     config._readings = get_stored_readings({"class": "Perceptron"})
     with pytest.warns(AsgradWarning, match="read its data differently"):
         assert np.array_equal(config.build_problem().test_features.toarray(), test.reshape(60, 20))
+
+
+SITES = [f"site_{i % 12 + 1}" for i in range(60)]
+FAR = pd.DataFrame({"a": np.r_[[-9999] * 6, X[6:, 0]], "y": Y})
+FLAGS = np.c_[np.tile(X > 0, 3), np.arange(60)]
+CHANGED = {
+    "far marks": (
+        lambda: ag.problems.Logistic(FAR, label="y", test=0.2),
+        lambda problem: problem.dim == 2 and problem.preprocessing.to_dict()["scale"][0] < 2,
+    ),
+    "kept repeats": (
+        lambda: ag.problems.Logistic(X[:50], Y[:50], test=(X[40:], Y[40:]), **OPTIONS),
+        lambda problem: np.array_equal(problem.features.toarray(), X[:40]),
+    ),
+    "uneven columns": (
+        lambda: ag.problems.Perceptron(FLAGS, Y, **OPTIONS),
+        lambda problem: problem.features.toarray() == pytest.approx(FLAGS / 59),
+    ),
+    "owners by value": (
+        lambda: ag.problems.Logistic(X, Y, split=SITES, test=0.2),
+        lambda problem: list(problem.owner_names) == sorted(set(SITES)),
+    ),
+}
+
+
+@pytest.mark.parametrize("key", CHANGED)
+def test_run_of_0_17_keeps_its_data(key, tmp_path):
+    build, is_as_stored = CHANGED[key]
+    with apply_readings({"preparation": {key: False}}):
+        saved = fingerprint(old := build())
+    stated = {k: v for k, v in json.loads(saved.pop("preparation")).items() if k != key}
+    saved |= {"preparation": json.dumps(stated)} if stated else {}
+    problem = build()
+    assert not is_as_stored(problem)
+    with pytest.warns(AsgradWarning, match="read its data differently"):
+        match_fingerprint(problem, saved)
+    assert is_as_stored(problem)
+    assert not difference(fingerprint(old.redraw(1)), fingerprint(problem.redraw(1)))
+    assert not is_as_stored(match_fingerprint(build(), fingerprint(build())))
+
+    trace = ag.simulate("sync", "fixed", n_workers=old.n_workers, steps=1)
+    readings = json.dumps(old.preprocessing._readings) if old.preprocessing else ""
+    fields = {"versions": {"asgrad": "0.17.0"}, "times": "measured:threads", "readings": readings}
+    path = replace(trace, header=replace(trace.header, **fields)).save(tmp_path / "trace")
+    with pytest.warns(AsgradWarning, match="read its data differently"):
+        match_trace(problem := build(), ag.Trace.load(path).header)
+    assert is_as_stored(problem)
+
+
+@pytest.mark.slow
+def test_module_of_0_17_keeps_the_order_of_its_owners():
+    torch = pytest.importorskip("torch")
+    from asgrad.problems.torch import TorchProblem
+
+    data = torch.tensor(X, dtype=torch.float32), torch.tensor(Y)
+    arguments = torch.nn.Linear(8, 2), torch.nn.functional.cross_entropy, data
+    with apply_readings({"preparation": {"owners by value": False}}):
+        saved = fingerprint(TorchProblem(*arguments, split=SITES))
+    problem = TorchProblem(*arguments, split=SITES)
+    assert list(problem.owner_names) == SITES[:12]
+    with pytest.warns(AsgradWarning, match="read its data differently"):
+        match_fingerprint(problem, saved)
+    assert list(problem.owner_names) == sorted(SITES[:12])

@@ -42,15 +42,24 @@ def test_copies_stay_on_one_side_for_every_seed_and_in_validation(data, options)
     assert built.test_features.toarray() == pytest.approx(drawn.test_features.toarray())
 
 
-def test_copies_of_a_given_test_set_leave_training():
+def test_given_split_keeps_its_rows_and_states_the_repeats():
     options = {"n_workers": 1, "split": "contiguous"}
     problem = Softmax(X[:150], Y[:150], test=(X[100:], Y[100:]), **options)
-    assert np.array_equal(problem.features.toarray(), X[:100])
+    assert np.array_equal(problem.features.toarray(), X[:150])
     problem = Softmax(FRAME[:150], label="y", test=FRAME[100:], **options)
-    expected = (X - X[:100].mean(axis=0)) / X[:100].std(axis=0)
-    assert problem.features.toarray()[:, :-1] == pytest.approx(expected[:100])
+    expected = (X - X[:150].mean(axis=0)) / X[:150].std(axis=0)
+    assert problem.features.toarray()[:, :-1] == pytest.approx(expected[:150])
     assert problem.test_features.toarray()[:, :-1] == pytest.approx(expected[100:])
-    assert "removed 50 training rows that the test set repeats" in problem.notes
+    assert "50% of the test rows equal a training row" in problem.notes
+
+
+@pytest.mark.parametrize("share", [0.5, 0.05])
+def test_equal_features_with_their_own_labels_are_no_copies(share):
+    rng = np.random.default_rng(1)
+    orders, labels = X[rng.integers(40, size=600)], rng.random(600) < share
+    distinct = Softmax(rng.normal(size=(600, 2)), labels, test=0.2)
+    assert np.array_equal(Softmax(orders, labels, test=0.2).test_targets, distinct.test_targets)
+    assert Softmax(orders[:300], labels[:300], test=(orders, labels)).targets.size == 300
 
 
 def test_testing_on_all_training_rows_warns():

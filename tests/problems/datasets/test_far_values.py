@@ -1,4 +1,4 @@
-"""Typos and codes count as missing, in training, in test sets and in predictions."""
+"""Far values count as missing and are marked, in training, in test sets and in predictions."""
 
 import json
 from dataclasses import asdict
@@ -62,7 +62,7 @@ def test_every_seed_blanks_the_typo():
     table = TABLE.assign(dose=with_cells(DOSES, 110110))
     problem = ag.problems.Logistic(table, test=0.5, **OPTIONS)
     for drawn in map(problem.redraw, range(6)):
-        assert abs(drawn.test_features).max() < 6
+        assert abs(drawn.test_features[:, 0]).max() < 6
         assert 15 < drawn.preprocessing.to_dict()["scale"][0] < 25
 
 
@@ -112,3 +112,43 @@ def test_row_that_is_large_throughout_stays_unlike_a_repeated_mark(cells, stays)
     problem = ag.problems.Logistic(pd.DataFrame(columns).assign(y=TABLE.y), **OPTIONS)
     values = with_cells(DOSES, 1e4 if stays else np.nan)
     assert problem.features.toarray()[:, 0] == pytest.approx(standardize(values, values))
+
+
+def test_each_side_has_a_mark_with_a_mean_square_of_one():
+    table = TABLE.assign(dose=with_cells(DOSES, 1e5, 2e5, *[-9999] * 8, np.nan))
+    problem = ag.problems.Logistic(table, **OPTIONS)
+    names = "dose", "dose=(far below)", "dose=(far above)", "(intercept)"
+    assert problem.preprocessing.feature_names == names
+    expected = np.zeros((200, 2))
+    expected[2:10, 0], expected[:2, 1] = 5, 10
+    assert problem.features.toarray()[:, 1:3] == pytest.approx(expected)
+
+
+def test_mark_of_one_typo_stays_small():
+    problem = ag.problems.Logistic(TABLE.assign(dose=with_cells(DOSES, 1e6)), **OPTIONS)
+    assert problem.features[0, 1] == 10 < 200**0.5
+
+
+@pytest.mark.filterwarnings("ignore:.*alone predicts")
+def test_common_far_value_is_learned_and_predicted_without_a_warning():
+    volts = np.where(np.arange(200) % 5 < 2, 0, 230 + DOSES / 20)
+    table = pd.DataFrame({"volts": volts, "y": 4.0 * (volts > 0)})
+    problem = ag.problems.LeastSquares(table, **OPTIONS)
+    weights = np.linalg.lstsq(problem.features.toarray(), problem.targets)[0]
+    stored = Encoding(**json.loads(json.dumps(asdict(problem.preprocessing._encoding))))
+    new = stored.encode(pd.DataFrame({"volts": [0, 235, np.nan]}))
+    assert new.features @ weights == pytest.approx([0, 4, 4], abs=1e-9)
+    with pytest.warns(AsgradWarning, match="far outside that range in 1 row, such as 235000"):
+        stored.encode(pd.DataFrame({"volts": [0, 235_000]}))
+
+
+@pytest.mark.filterwarnings("ignore:.*alone predicts")
+def test_no_seed_erases_a_rare_class_that_the_first_split_kept():
+    values = with_cells(np.tile(DOSES, 5) + RNG.normal(size=1000), *RNG.uniform(4e3, 8e3, 21))
+    table = pd.DataFrame({"dose": values, "y": values > 1e3})
+    built = [ag.problems.Logistic(table, test=0.2, seed=seed, **OPTIONS) for seed in range(8)]
+    assert {problem.dim for problem in built} == {2, 3}
+    for problem in {problem.dim: problem for problem in built}.values():
+        for drawn in map(problem.redraw, range(6)):
+            is_large = drawn.features.toarray()[:, -2] > 2
+            assert np.array_equal(is_large, drawn.targets > 0)

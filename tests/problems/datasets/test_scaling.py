@@ -95,3 +95,36 @@ def test_loaded_test_images_get_the_divisor_of_training(tmp_path):
     for test in (load((dark, LABELS[100:])), (dark / 255, LABELS[100:])):
         problem = Softmax(tmp_path / "bytes.npz", test=test)
         assert np.array_equal(problem.test_features.toarray(), dark.reshape(20, -1) / 255)
+
+
+@pytest.mark.parametrize(
+    ("training", "test"),
+    [
+        (IMAGES / 8 - 1, IMAGES / 16),
+        (IMAGES / 16, IMAGES / 8 - 1),
+        (IMAGES / 16, 1 - IMAGES / 16),
+        (255 - BYTES, BYTES),
+        ((IMAGES - IMAGES.mean()) / IMAGES.std(), IMAGES / 16),
+    ],
+)
+def test_shifted_or_inverted_images_are_an_error(training, test):
+    with pytest.raises(AsgradError, match="scale of the training data"):
+        build(training, test[100:])
+
+
+def test_any_single_class_passes():
+    for digit in range(10):
+        images = load_digits().images[load_digits().target == digit] / 8 - 1
+        problem = ConvNet(IMAGES / 8 - 1, LABELS, test=(images, np.full(len(images), digit)))
+        assert problem.test_targets.size == len(images)
+
+
+@pytest.mark.parametrize(("n_flags", "largest"), [(40, 70), (40, 90_000), (2, 90_000)])
+def test_one_large_column_does_not_shrink_the_flags(n_flags, largest):
+    rng = np.random.default_rng(0)
+    rows = np.c_[rng.integers(2, size=(120, n_flags)), rng.integers(largest, size=120)]
+    problem = build(rows, rows[100:], Perceptron)
+    expected = rows / np.r_[[1] * n_flags, rows[:100, -1].max() if largest > 255 else 1]
+    assert problem.features.toarray() == pytest.approx(expected[:100])
+    assert problem.test_features.toarray() == pytest.approx(expected[100:])
+    assert rows / problem.divisor == pytest.approx(expected)

@@ -1,4 +1,4 @@
-"""How runs up to 0.16.0 prepared their data, as the decisions that later runs store."""
+"""How runs up to 0.17.0 prepared their data, as the decisions that later runs store."""
 
 from __future__ import annotations
 
@@ -10,21 +10,25 @@ from asgrad._base.migrations.corrections import predates
 
 PREPARATION = "preparation"
 """Key of these decisions in a fingerprint, and among the readings of a run."""
-UNPREPARED: dict[str, Any] = {
+UNMARKED = dict.fromkeys(("far marks", "kept repeats", "uneven columns", "owners by value"), False)
+"""What runs up to 0.17.0 used. Later runs state these decisions wherever they matter."""
+UNPREPARED: dict[str, Any] = UNMARKED | {
     "divisor": 1.0, "byte divisor": 255.0, "center": 0.0, "far values": False, "copies": False,
     "respelled test": False, "unknown categories": False,
 }  # fmt: skip
-"""What those runs used; see `asgrad.problems.datasets.stored_preparation`."""
+"""What runs up to 0.16.0 used; see `asgrad.problems.datasets.stored_preparation`."""
 
 
 def read_preparation(saved: Mapping[str, str]) -> dict[str, Any]:
     """Return the decisions of the run with the fingerprint `saved`."""
-    return dict(json.loads(saved[PREPARATION]) if PREPARATION in saved else UNPREPARED)
+    return UNMARKED | dict(json.loads(saved[PREPARATION]) if PREPARATION in saved else UNPREPARED)
 
 
-def hides_preparation(release: object, readings: Mapping[str, Any]) -> bool:
-    """Return True for a trace that may come from a virtual run on arrays, or from no data."""
-    return not readings and predates(release, (0, 17))
+def imply_preparation(release: object) -> dict[str, Any]:
+    """Return the decisions that the traces of a `release` do not state."""
+    if predates(release, (0, 17)):
+        return UNPREPARED
+    return UNMARKED if predates(release, (0, 18)) else {}
 
 
 def may_differ(saved: Mapping[str, str]) -> bool:

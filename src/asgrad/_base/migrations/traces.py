@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from asgrad._base.migrations.corrections import predates
-from asgrad._base.migrations.data_rules import PREPARATION, UNPREPARED
+from asgrad._base.migrations.data_rules import PREPARATION, imply_preparation
 from asgrad._base.migrations.fingerprints import drop_named_readers
 from asgrad._base.migrations.recipes import (
     with_stored_decay,
@@ -35,8 +35,8 @@ def _state_rules(header: dict[str, Any]) -> dict[str, Any]:
         stored = json.loads(header.get("readings") or "{}")
         readings = drop_named_readers(stored)
         had_data = stored or header["times"].startswith("measured:")  # else it may be simulated
-        if had_data and predates(release, (0, 17)):
-            readings = {PREPARATION: UNPREPARED} | readings
+        if had_data and (implied := imply_preparation(release)):
+            readings |= {PREPARATION: implied | readings.get(PREPARATION, {})}
         if predates(release, (0, 6)):
             readings = {"arithmetic": {"fused": False}} | readings
         if readings != stored:

@@ -53,4 +53,5 @@ def _from_v2(run: dict[str, Any]) -> dict[str, Any]:
     return run | {"metadata": metadata}
 
 
-MIGRATIONS = {1: (2, _from_v1), 2: (3, _from_v2)}
+MIGRATIONS = {1: (2, _from_v1), 2: (3, _from_v2), 3: (4, dict)}
+"""A predictor of version 4 may have marks of far values, and a divisor for each column."""

@@ -1,7 +1,8 @@
 """Copied rows, on which a test set would reward memorizing.
 
 Equal rows count as copies if over a tenth of the test rows equal training rows, although
-independent columns would not make them. Rows that coincide by chance are separate samples.
+independent columns would not make them. Rows that coincide by chance are separate samples, and so
+are equal features whose labels differ a tenth as often as those of any two rows.
 """
 
 from __future__ import annotations
@@ -27,11 +28,20 @@ def group_copies(data: Dataset, fraction: float) -> np.ndarray | None:
     return groups if _are_copies(data, share, counts.size) else None
 
 
-def find_copies(training: Dataset, test: Dataset) -> np.ndarray:
-    """Return a mask of the `training` rows that are copies of `test` rows."""
+def have_own_labels(data: Dataset) -> bool:
+    """Return True if equal features often have different labels, which copies would not."""
+    keys = np.random.default_rng(0).permutation(_hash_rows(data))
+    keys = keys[np.argsort(keys.real, kind="stable")]
+    differ = np.diff(keys.imag)[np.diff(keys.real) == 0] != 0
+    is_often = differ.sum() > _MAX_SHARE * differ.size * (1 - _compute_match(data.targets))
+    return bool(is_often and get_stored_preparation().get("kept repeats", True))
+
+
+def find_copies(training: Dataset, test: Dataset) -> tuple[np.ndarray, float]:
+    """Return a mask of the `training` copies of `test` rows, and the share of repeated ones."""
     known, keys = _hash_rows(training), _hash_rows(test)
-    share = np.isin(keys, known).mean()
-    return np.isin(known, keys) & _are_copies(training, share, np.unique(known).size)
+    share = float(np.isin(keys, known).mean())
+    return np.isin(known, keys) & _are_copies(training, share, np.unique(known).size), share
 
 
 def _hash_rows(data: Dataset) -> np.ndarray:
@@ -48,12 +58,17 @@ def _are_copies(data: Dataset, share: float, n_distinct: int) -> bool:
     return bool(share / _MIN_EXCESS > n_distinct * _estimate_match(data))
 
 
+def _compute_match(values: np.ndarray) -> float:
+    """Return the probability that two of the `values` are equal."""
+    shares = np.unique(values, return_counts=True)[1] / values.size
+    return float(shares @ shares)
+
+
 def _estimate_match(data: Dataset) -> float:
     """Return the probability that two rows are equal, if the columns were independent."""
     if data.table and data.preprocessing:  # one-hot features are not independent
         columns = [data.table.columns[name] for name in data.preprocessing.columns]
-        shares = [np.unique(values, return_counts=True)[1] / values.size for values in columns]
-        return float(np.prod([each @ each for each in shares]))
+        return float(np.prod([*map(_compute_match, columns)]))
     stride = 1 + max(data.targets.size // _N_ROWS, data.features.nnz // _N_VALUES)
     rows = data.features[::stride].tocoo()
     cells, counts = np.unique(rows.col + 1j * rows.data, return_counts=True)

@@ -8,7 +8,7 @@ column, up to 2% of the values on each side are far if a gap of ten such ranges 
 
 A typo affects one cell, whereas a real extreme, such as a year of the plague, shows in others too.
 So a value other than such a code stays if another feature of its row is extreme without being far,
-or if the row has three different far values.
+or if the row has three different far values. The others may be real too, so features mark them.
 """
 
 from __future__ import annotations
@@ -56,20 +56,25 @@ def fit_limits(table: Table, names: list[str]) -> Limits:
 
 def blank_far_values(
     columns: dict[str, np.ndarray], limits: Limits
-) -> tuple[dict[str, np.ndarray], list[str]]:
+) -> tuple[dict[str, np.ndarray], dict[str, str]]:
     """Return numeric `columns` with NaN for their far values, and a note on each such column."""
     far = {name: _is_outside(columns[name], *ends[:2]) for name, ends in limits.items()}
     if not any(mask.any() for mask in far.values()):
-        return columns, []
+        return columns, {}
     is_real = np.any([_is_outside(columns[n], *limits[n][2:]) & ~far[n] for n in far], axis=0)
     for row in np.flatnonzero(np.sum(list(far.values()), axis=0) >= _MIN_ALIKE):
         is_real[row] |= len({columns[n][row] for n in far if far[n][row]}) >= _MIN_ALIKE
-    blanked, notes = dict(columns), []
+    blanked, notes = dict(columns), {}
     for name, is_far in far.items():
         if (mask := is_far & (~is_real | np.isin(columns[name], CODES))).any():
             blanked[name] = np.where(mask, np.nan, columns[name])
-            notes.append(_describe(name, columns[name][mask]))
+            notes[name] = _describe(name, columns[name][mask])
     return blanked, notes
+
+
+def mark_rows(values: np.ndarray, blanked: np.ndarray, ends: list[float], side: str) -> np.ndarray:
+    """Return 1 for the `blanked` values that were "below" or "above" the limits `ends`."""
+    return np.where(np.isnan(blanked), values < ends[0] if side == "below" else values > ends[1], 0)
 
 
 def find_far_values(numbers: np.ndarray, low: float, high: float) -> np.ndarray:

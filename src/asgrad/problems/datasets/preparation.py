@@ -7,9 +7,9 @@ from numbers import Real
 from typing import Any
 
 from asgrad._base.tables.decisions import Rebuild
-from asgrad.problems.datasets.copies import group_copies
+from asgrad.problems.datasets.copies import group_copies, have_own_labels
 from asgrad.problems.datasets.dataset import Dataset
-from asgrad.problems.datasets.scaling import Scale, name_divisor, scale_features
+from asgrad.problems.datasets.scaling import Scale, is_uneven, name_divisor, scale_features
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 
 _USUAL_FRACTION = 0.2  # stands for a later validation split
@@ -23,7 +23,9 @@ def prepare(data: Dataset, test: object, *, is_network: bool) -> Dataset:
         data = replace(data, test=None)
     is_fraction = isinstance(test, Real) and 0 < float(test) < 1
     fraction = float(test) if is_fraction else _USUAL_FRACTION  # type: ignore[arg-type]
-    return replace(data, _groups=group_copies(data, fraction))
+    if (groups := group_copies(data, fraction)) is not None and have_own_labels(data):
+        return replace(data, _keeps_repeats=True)
+    return replace(data, _groups=groups)
 
 
 def record_preparation(
@@ -37,9 +39,11 @@ def record_preparation(
     has_far_values = fitted and any(fitted._has_far_values(p.table) for p in parts if p.table)
     found = {
         "center": center,
-        "far values": is_refitted or has_far_values,
+        **dict.fromkeys(("far values", "far marks"), is_refitted or has_far_values),
         "unknown categories": fitted and test and test.table and fitted._has_unknown(test.table),
         "copies": training._lacks_copies,
+        "kept repeats": training._keeps_repeats,
+        "uneven columns": (training.divisor or training._stored_as) and is_uneven(training),
         "respelled test": test is not None and test._is_respelled,
     }
     for part in parts:
@@ -56,7 +60,10 @@ def record_preparation(
 
 def get_preparation(problem: object) -> dict[str, Any]:
     """Return the decisions that changed the data of `problem`."""
-    return dict(getattr(problem, "__dict__", {}).get("_preparation", {}))
+    own = getattr(problem, "__dict__", {})
+    names = list(own.get("owner_names", ()) if "_origin" in own else ())
+    is_by_value = names != sorted(names) and not all(map(str.isdecimal, names))
+    return ({"owners by value": True} if is_by_value else {}) | dict(own.get("_preparation", {}))
 
 
 def allow_rebuilding(problem: Any, rebuild: Rebuild) -> None:

@@ -1,13 +1,13 @@
 """The one divisor of images, and of a network's features that are far from unit scale.
 
 It is chosen from the values of the training set, whatever their dtype or container. Test sets and
-new rows get the same one.
+new rows get the same one. Columns of very different sizes are no pixels, and get one each.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy import sparse
@@ -20,7 +20,8 @@ _MEASURED_VALUES, _MIN_MEASURED_ROWS = 200_000, 50
 _MAX_UNIT = 3  # root mean square of the nonzero values; standardized images have about 1
 _MIN_PEAK = 0.1
 _MAX_MAGNITUDE = 10  # root mean square of a typical row; the bytes of MNIST have about 80
-_MIN_PIXELS = 16
+_MIN_PIXELS, _MIN_BRIGHT = 16, 0.25
+_MAX_SHIFT = 0.25  # in standard deviations of a typical training row
 _CLEAR_RATIO, _DARK_RATIO, _MIN_DARK_ROWS = 8, 100, 10
 
 
@@ -32,6 +33,8 @@ class Scale(NamedTuple):
     typical: float
     """The median of the largest magnitudes of the rows that are not empty."""
     are_integers: bool
+    levels: Any = ()
+    """The least, median and largest value of the rows' means, deviations and minima."""
 
     @property
     def peak(self) -> float:
@@ -39,14 +42,20 @@ class Scale(NamedTuple):
 
     @classmethod
     def of(cls, data: Dataset) -> Scale:
-        values, divisor = data.features.data, data.divisor or 1.0
+        if isinstance(divisor := data.divisor or 1.0, list):
+            return cls.of(rescale(data, 1.0))
+        values = data.features.data
         low = values.min(initial=np.inf if values.size == np.prod(data.features.shape) else 0)
         rows = _sample_rows(data)
         ends = low, values.max(initial=low), np.median(_list_peaks(rows))
         are_integers = np.array_equal(np.round(rows.data * divisor) / divisor, rows.data)
         # Rounding removes the error of dividing and multiplying again.
         least, most, typical = (float(f"{end * divisor:.15g}") for end in ends)
-        return cls(least, most, typical, are_integers)
+        means, squares = (np.ravel(each.mean(axis=1)) for each in (rows, rows.power(2)))
+        levels = means, np.abs(squares - means**2) ** 0.5, rows.min(axis=1).toarray()[:, 0]
+        is_telling = rows.shape[0] >= _MIN_DARK_ROWS and rows.shape[1] >= _MIN_PIXELS
+        ranges = np.quantile(levels, [0, 0.5, 1], axis=1) * divisor
+        return cls(least, most, typical, are_integers, ranges.tolist() if is_telling else ())
 
 
 def scale_features(data: Dataset, *, is_image: bool = False, is_network: bool = False) -> Dataset:
@@ -69,18 +78,28 @@ def holds_pixels(data: Dataset) -> bool:
     if data.image_shape or data.features.shape[1] < _MIN_PIXELS:
         return bool(data.image_shape)
     scale = Scale.of(data)
-    return scale.are_integers and 0 <= scale.low <= scale.high <= 255
+    return scale.are_integers and 0 <= scale.low <= scale.high <= 255 and not is_uneven(data)
 
 
-def rescale(data: Dataset, divisor: float) -> Dataset:
+def is_uneven(data: Dataset) -> bool:
+    """Return True if a few columns are far larger than the others, unlike the pixels of images."""
+    if data.image_shape or not get_stored_preparation().get("uneven columns", True):
+        return False
+    rows = _sample_rows(data)
+    is_large = _CLEAR_RATIO * _list_peaks(rows.T) >= np.quantile(_list_peaks(rows), 0.95)
+    return bool(is_large.mean() < (_MIN_BRIGHT if rows.shape[1] >= _MIN_PIXELS else 1))
+
+
+def rescale(data: Dataset, divisor: float | list[float]) -> Dataset:
     """Return `data` with its original values divided by `divisor`."""
     rows, old = data.features, data.divisor or 1.0
     if divisor != old:
         values = rows.data
+        was, new = (np.take(d, rows.indices) if isinstance(d, list) else d for d in (old, divisor))
         if old != 1:
-            integers = np.round(values * old)  # the product may be off in the last bit
-            values = np.where(integers / old == values, integers, values * old)
-        rows = sparse.csr_matrix((values / divisor, rows.indices, rows.indptr), rows.shape)
+            integers = np.round(values * was)  # the product may be off in the last bit
+            values = np.where(integers / was == values, integers, values * was)
+        rows = sparse.csr_matrix((values / new, rows.indices, rows.indptr), rows.shape)
     return replace(data, features=rows, divisor=divisor)
 
 
@@ -97,7 +116,8 @@ def scale_like(caller: str, rows: Dataset, training: Dataset) -> Dataset:
         array = kinds[""]
         if array.low >= 0 and array.high <= 1 and not array.are_integers:
             return rescale(rows, 255.0 if rows._stored_as else 1.0)
-    check_scale(caller, found, rows.targets.size, trained)
+    if not get_stored_preparation():  # a stored run has accepted these rows
+        check_scale(caller, found, rows.targets.size, trained)
     return rescale(rows, training.divisor or 1.0)
 
 
@@ -112,12 +132,22 @@ def check_scale(caller: str, found: Scale, n_rows: int, trained: Scale) -> None:
         if are_fractions
         else n_rows >= _MIN_DARK_ROWS and 0 < found.peak < trained.typical / _DARK_RATIO
     )
-    if is_small or found.typical > _CLEAR_RATIO * trained.peak > 0:
+    if is_small or found.typical > _CLEAR_RATIO * trained.peak > 0 or _is_shifted(found, trained):
         raise AsgradError(
             f"{caller}: the features must have the scale of the training data, {trained.low:.3g} "
-            f"to {trained.high:.3g}, got {found.low:.3g} to {found.high:.3g}. Scale both in the "
-            "same way, or neither."
+            f"to {trained.high:.3g}, got {found.low:.3g} to {found.high:.3g}. Scale, shift and "
+            "invert both in the same way, or neither."
         )
+
+
+def _is_shifted(found: Scale, trained: Scale) -> bool:
+    """Return True if the typical new row is unlike all training rows, and not just darker."""
+    if not (found.levels and trained.levels):
+        return False
+    (low, middle, high), typical = np.array(trained.levels), np.array(found.levels[1])
+    is_dark = trained.low <= found.low and found.high < trained.high and typical[0] < middle[0]
+    shift = np.maximum(low - typical, typical - high).max()
+    return bool(shift > _MAX_SHIFT * middle[1] > 0 and not is_dark)
 
 
 def _needs_scaling(data: Dataset) -> bool:
@@ -126,8 +156,11 @@ def _needs_scaling(data: Dataset) -> bool:
     return bool(magnitude > _MAX_MAGNITUDE or Scale.of(data).peak < _MIN_PEAK or holds_pixels(data))
 
 
-def _choose_divisor(data: Dataset) -> float:
+def _choose_divisor(data: Dataset) -> float | list[float]:
     """Return 1 near unit scale, 255 for bytes that use most of their range, or else the peak."""
+    if is_uneven(data):
+        peaks = abs(data.features).max(axis=0).toarray()[0]
+        return np.where(peaks > 0, peaks, 1).tolist()
     peak, rows = Scale.of(data).peak, _sample_rows(data)
     usual = float(np.quantile(_list_peaks(rows), 0.99, method="lower"))
     if peak > 255 and peak > _CLEAR_RATIO * usual > 0:  # a faulty pixel must not dim all images

@@ -255,6 +255,7 @@ class TableReader:
         grid, name = self._grid, self._file.split(".")[0] or self._file
         (label, labels), *owners = required.items()
         is_complete = np.ones(labels.size, bool)
+        prepared, keys = get_stored_preparation(), ("far values", "far marks", "unknown categories")
         for title, values in required.items():
             if not (absent := is_missing(values)).any():
                 continue
@@ -275,7 +276,6 @@ class TableReader:
             (*(f"{self._file}: {note}" for note in grid.notes), *self._notes, *parser.notes),
             self._options, tuple(self._header), roles, parser.placeholders, parser.profiles,
             {self._checksum: self._stored or self._decisions | {"columns": parser.decisions}},
-            grid.layout.get("encoding", "utf-8"), get_stored_preparation().get("far values", True),
-            get_stored_preparation().get("unknown categories", True),
+            grid.layout.get("encoding", "utf-8"), *(prepared.get(key, True) for key in keys),
         )  # fmt: skip
         return table if is_complete.all() else table.take(np.flatnonzero(is_complete))

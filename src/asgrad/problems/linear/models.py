@@ -65,7 +65,7 @@ class LinearModel(DatasetProblem):
         the split, or a separate dataset. Default: the dataset's own test set. Without one, the
         accuracy is measured on the training set. f is always the training loss. A tie between
         classes counts as an error, and all classes tie on a row whose features are all zero.
-        Copies of a row stay on one side, and copies of separate test rows are not trained on.
+        A fraction keeps the copies of a row on one side. Separate test data change no rows.
     batch : int >= 1, optional
         Batch size; samples are drawn without replacement. A worker with fewer samples uses all of
         them. By default every gradient uses the worker's entire shard.
@@ -102,9 +102,10 @@ class LinearModel(DatasetProblem):
         For a table: `feature_names`, and `transform(table)`, which gives the features of new rows.
     class_names : tuple of str or None
         For text labels, the names of the classes in the model's order.
-    divisor : float
+    divisor : float or list of float
         The number by which the features were divided, as new ones must be. It is 1 except for
         images (see `asgrad.problems.load`), and for a network's features far from unit scale.
+        Columns of very different sizes then have one each.
 
     Raises
     ------
