@@ -100,6 +100,14 @@ def test_defacto_reduces_over_tree():
     assert trace.n_sent == 2 * 2 * 3
 
 
+@pytest.mark.parametrize(("graph", "seconds"), [("star", 2 * 11.5), ("path", 2 * 11 * 1.5)])
+def test_children_of_defacto_share_their_parents_link(graph, seconds):
+    """A message takes 1 s after a latency of 0.5 s. The hub of the star has 11 children."""
+    links = "fixed:1e-9+links:latency=0.5,bandwidth=800,size=800"
+    trace = ag.simulate(f"defacto:graph={graph}", links, n_workers=12, steps=1)
+    assert_allclose(trace.step_times, [seconds])
+
+
 def test_ad_psgd_never_waits():
     trace = ag.simulate("ad-psgd", "linear", n_workers=4, until_time=24)
     for worker in range(4):

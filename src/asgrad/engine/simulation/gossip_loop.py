@@ -79,6 +79,8 @@ class GossipTiming(NamedTuple):
     """
     parent: np.ndarray
     """int64: each node's parent in that tree."""
+    n_children: np.ndarray
+    """int64: the number of each node's children in it."""
     invalid_job: np.ndarray
     """float64: node, draw and duration of a job whose duration is invalid."""
     outages: NextOutages
@@ -110,6 +112,9 @@ class GossipTiming(NamedTuple):
             neighbor=np.ascontiguousarray(ends[:, 1]),
             order=network.tree.order if in_tree else empty,
             parent=network.tree.parent if in_tree else empty,
+            n_children=np.bincount(network.tree.parent[network.tree.order[1:]])
+            if in_tree
+            else empty,
             invalid_job=np.zeros(3),
             outages=NextOutages.of(clock.changes, network.n_nodes),
             skips_offline=skips_offline and clock.changes.own.size > 0,
@@ -135,16 +140,26 @@ def _copy(target, source):
 
 
 @inlined
+def _branch_time(timing, node):
+    """Return the transfer time between a node and its parent, whose children share its link."""
+    if timing.latency.size == 0:
+        return 0.0
+    parent = timing.parent[node]
+    shared = timing.latency[parent] + timing.n_children[parent] * timing.sending[parent]
+    return max(shared, timing.latency[node] + timing.sending[node])
+
+
+@inlined
 def _tree_all_reduce(timing, ended, now):
     """Reduce the gradients to node 0 and broadcast the result; node i receives it at now[i]."""
     _copy(now, ended)
     for at in range(now.size - 1, 0, -1):
         node = timing.order[at]
         parent = timing.parent[node]
-        now[parent] = max(now[parent], now[node] + _transfer_time(timing, node, parent))
+        now[parent] = max(now[parent], now[node] + _branch_time(timing, node))
     for at in range(1, now.size):
         node = timing.order[at]
-        now[node] = now[timing.parent[node]] + _transfer_time(timing, node, timing.parent[node])
+        now[node] = now[timing.parent[node]] + _branch_time(timing, node)
 
 
 @inlined
@@ -374,7 +389,9 @@ _I, _F, _FF = types.int64[::1], types.float64[::1], types.float64[:, ::1]
 _I8, _F8 = np.zeros(1, np.int64), np.zeros(1)
 _OUTAGES = NextOutages(NO_CHANGES, _F8, _F8)
 _TIMING = typeof(
-    GossipTiming(_F8, 1.0, 1, NO_SLOWING, _F8, _F8, _I8, _I8, _I8, _I8, _F8, _OUTAGES, False, _I8)
+    GossipTiming(
+        _F8, 1.0, 1, NO_SLOWING, _F8, _F8, _I8, _I8, _I8, _I8, _I8, _F8, _OUTAGES, False, _I8
+    )
 )
 _PAIRS = typeof(PairwiseState(np.zeros(1, TREE), _I8, _I8, _F8, _F8, _I8, _OUTAGES))
 _SIGNATURES = {
