@@ -31,7 +31,9 @@ def compare(methods, **options):
         ("linear-decay", {"until_time": 25}, 1 - 2 * (STEPS + 1) / 25),
         ("step-decay", {"steps": 12}, 0.1 ** (STEPS // 4)),
         ("linear-decay:length=10000", {"steps": 12}, 1 - STEPS / 10_000),
-        ("warm-up", {"steps": 12}, (STEPS + 1) / 1000),
+        ("warm-up", {"steps": 12}, np.minimum((STEPS + 1) / 1.2, 1)),
+        ("warm-up", {"until_time": 25}, np.minimum(2 * (STEPS + 1) / 2.5, 1)),
+        ("warm-up:1000", {"steps": 12}, (STEPS + 1) / 1000),
     ],
 )
 def test_omitted_length_is_the_limit(schedule, limit, rates):
@@ -39,6 +41,10 @@ def test_omitted_length_is_the_limit(schedule, limit, rates):
     trace = ag.simulate(f"sync+{schedule}", "fixed:2", n_workers=1, **limit)
     for recipe in (None, schedule):
         assert -ag.replay(trace, LINE, 1.0, recipe=recipe).models == pytest.approx(rates.sum())
+
+
+def test_long_run_warms_up_for_1000_steps():
+    assert train("warm-up", steps=20_000) == pytest.approx(1001 / 2 + 19_000)
 
 
 @pytest.mark.parametrize("key", ["clients", "scheme"])

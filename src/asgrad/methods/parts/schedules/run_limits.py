@@ -1,4 +1,4 @@
-"""Completing a built-in decay whose length or unit was omitted."""
+"""Completing a built-in schedule whose length or unit was omitted."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from asgrad._base.component import replace_keeping
 from asgrad._base.spec_parser import build_instance
 from asgrad._base.specs import is_given, label, split
 from asgrad.errors import AsgradError
-from asgrad.methods.parts.schedules.warm_up_and_decay import Cosine, LinearDecay, StepDecay
+from asgrad.methods.parts.schedules.warm_up_and_decay import Cosine, LinearDecay, StepDecay, WarmUp
 
 _N_INTERVALS = 3  # of a `StepDecay`, as in the usual drops after 30 and 60 of 90 epochs
 
@@ -27,12 +27,12 @@ def lacks_unit(schedule: object) -> bool:
 def with_default_length[P](
     caller: str, parts: P, steps: int | None, seconds: float | None, stored: str = ""
 ) -> P:
-    """Return `parts`, whose decay takes an omitted length from the limits of the run.
+    """Return `parts`, whose schedule takes an omitted length from the limits of the run.
 
-    If the run continues or replays another one, the decay in its `stored` label comes first.
+    If the run continues or replays another one, the schedule in its `stored` label comes first.
     """
     recipe: Any = parts
-    if not is_decay(recipe.schedule):
+    if not (is_decay(recipe.schedule) or type(recipe.schedule) is WarmUp):
         return parts
     schedule = _fit_to_limits(caller, _fit_to_stored(recipe.schedule, stored), steps, seconds)
     return parts if schedule is recipe.schedule else replace(recipe, schedule=schedule)
@@ -43,6 +43,8 @@ def _fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float
     if is_given(schedule, "length") or 0 in (steps, seconds):
         return schedule
     unit = schedule.by or ("steps" if steps or schedule.warm_up else "seconds")
+    if isinstance(schedule, WarmUp) and unit == "steps" and seconds and not steps:
+        unit = "seconds"
     limit = {"steps": steps, "seconds": seconds}.get(unit)
     if not limit:
         raise AsgradError(
@@ -51,6 +53,8 @@ def _fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float
         )
     if isinstance(schedule, StepDecay):
         limit = (limit - schedule.warm_up) / _N_INTERVALS
+    elif isinstance(schedule, WarmUp):
+        limit = limit / 10 if unit == "seconds" else min(limit / 10, schedule.length)
     by = schedule.by if unit == "steps" else unit
     return replace_keeping(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
 
@@ -61,9 +65,8 @@ def _fit_to_stored(schedule: Any, recipe: str) -> Any:
         if text.partition(":")[0] == schedule.name:
             stored = build_instance("train", type(schedule), text)
             if not is_given(schedule, "length"):
-                schedule = replace_keeping(
-                    schedule, length=stored.length, by=schedule.by or stored.by
-                )
+                by = schedule.by if is_given(schedule, "by") else stored.by
+                schedule = replace_keeping(schedule, length=stored.length, by=by)
             if (schedule.by or "steps") == (stored.by or "steps"):
                 schedule = replace_keeping(schedule, by=stored.by)
     return schedule

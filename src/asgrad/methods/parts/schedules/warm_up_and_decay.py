@@ -55,6 +55,7 @@ class _BuiltinSchedule(Schedule, HasDefaults):
         check_positive(caller, "warm_up", warm_up, zero=True)
 
 
+@track_defaults("length")
 @dataclass(frozen=True)
 class WarmUp(_BuiltinSchedule):
     """Linear warm-up raises the learning rate from near 0 to γ and then keeps it constant.
@@ -76,16 +77,18 @@ class WarmUp(_BuiltinSchedule):
     Parameters
     ----------
     length : float > 0
-        Duration of the warm-up, in the unit given by `by`.
+        Duration of the warm-up, in the unit given by `by`. The default is a tenth of the limit of
+        the run, but at most 1,000 steps. It is 1,000 in a served run.
     by : "steps", "seconds" or "gradients"
-        Unit of `length`: server steps, elapsed time, or gradients used by steps.
+        Unit of `length`: server steps, elapsed time, or gradients used by steps. Without a step
+        limit, the default `length` is in seconds.
 
     References
     ----------
     Goyal et al., arXiv 1706.02677, section 2.2. Deviations: the warm-up starts at γ/length.
     """
 
-    length: float = 1000
+    length: float = DefaultInt(1000)
     by: str = "steps"
 
     name: ClassVar[str] = "warm-up"
