@@ -53,6 +53,24 @@ def test_short_measured_jobs_get_a_short_budget(tmp_path):
     assert choose_budget("compare", problem, f"from-run:{tmp_path / 'run'}", ["pure"]) == 15
 
 
+@pytest.mark.parametrize(("method", "seconds"), [("sync", 30), ("pure", 30), ("sync", 700)])
+def test_budget_asks_a_time_model_only_for_jobs_of_the_run(method, seconds):
+    calls = set()
+
+    class Logged(ag.Times):
+        def seconds(self, worker, draw, start):
+            calls.add((worker, draw, start))
+            return seconds - 5 * worker
+
+    problem, times = ag.problems.Tridiagonal(4, n_workers=2), (Logged(), ag.times.Links(latency=5))
+    ag.simulate(method, times, n_workers=2, until_time=60 * seconds, seed=3)
+    of_run = calls.copy()
+    assert choose_budget("train", problem, times, [method], seed=3) == float(
+        f"{60 * (seconds + 10):.2g}"
+    )
+    assert calls == of_run
+
+
 def run(words, folder):
     result = asgrad(*words.split(), cwd=folder)
     assert (result.returncode, result.stderr) == (0, "")

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any
 
 from asgrad._runs.config_paths import MEASURED_TIMES
+from asgrad.engine.simulation import simulate
 from asgrad.experiments.comparison.planning.job_times import estimate_job_seconds
 from asgrad.experiments.sweeps.worker_times import resize_times
 from asgrad.methods.recipes.clients import Clients, apply_clients, parse_clients, with_method_work
 from asgrad.methods.recipes.parser import parse_recipes
 from asgrad.problems import Problem
-from asgrad.times import parse_times
+from asgrad.times import Times, parse_times
 from asgrad.times.measured import Measured
 from asgrad.times.owner_matching import pair_with_owners
 
@@ -24,11 +28,13 @@ def choose_budget(
     times: str,
     methods: Iterable[str],
     clients: Clients | str | None = None,
+    seed: int | None = None,
 ) -> float:
     """Return the seconds of 60 jobs of the slowest worker, rounded to two digits.
 
     The limit is at least 600 s. Measured times, whose jobs often take milliseconds, instead get at
-    least 60 gradients of the slowest worker.
+    least 60 gradients of the slowest worker. With the `seed` of a single run, a user's time model
+    is asked only for the first jobs of that run.
     """
     first = next(iter(problem.values())) if isinstance(problem, Mapping) else problem
     given, least = parse_times(command, times), _MIN_SECONDS
@@ -43,6 +49,12 @@ def choose_budget(
         for spec in methods
         for recipe in parse_recipes(command, spec)
     ]
-    if _N_JOBS * estimate_job_seconds(model, first, recipes, _STANDARD_ERRORS) <= least:
+    pilot, n = None, first.n_workers
+    if seed is not None and any(isinstance(part, Times) for part in model.components):
+        limits: dict[str, Any] = {"until_time": least, "jobs": _N_JOBS * n, "seed": seed}
+        with warnings.catch_warnings(action="ignore"):  # the run repeats them
+            pilot = simulate(recipes[0], model, n_workers=n, problem=first, **limits)
+    estimate = partial(estimate_job_seconds, model, first, recipes, pilot=pilot)
+    if _N_JOBS * estimate(_STANDARD_ERRORS) <= least:
         return least
-    return max(least, float(f"{_N_JOBS * estimate_job_seconds(model, first, recipes):.2g}"))
+    return max(least, float(f"{_N_JOBS * estimate():.2g}"))

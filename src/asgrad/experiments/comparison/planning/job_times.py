@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -14,24 +16,33 @@ from asgrad.methods import LocalSGD, TimedRounds
 from asgrad.methods.recipes import Recipe
 from asgrad.methods.recipes.epochs import bind_shards
 from asgrad.problems import Problem
-from asgrad.times import AnyTimes, Clock, ServerTime, parse_times
+from asgrad.times import AnyTimes, ServerTime, parse_times
 from asgrad.times.slowdowns import slowness
+from asgrad.trace import Trace
 
 _PILOT_JOBS = 15  # per worker
 _MAX_SAMPLED_WORKERS = 256
 
 
 def estimate_job_seconds(
-    model: AnyTimes, problem: Problem, recipes: Iterable[Recipe], n_errors: float = 0.0
+    model: AnyTimes,
+    problem: Problem,
+    recipes: Iterable[Recipe],
+    n_errors: float = 0.0,
+    pilot: Trace | None = None,
 ) -> float:
-    """Return the longest mean time of sampled jobs, less `n_errors` standard errors."""
+    """Return the longest mean time of sampled jobs, less `n_errors` standard errors.
+
+    With `pilot`, the start of the run itself, only its jobs are sampled.
+    """
     n, seconds, jobs = problem.n_workers, 0.0, {}
+    time_jobs = partial(_time_jobs, n_errors=n_errors, pilot=pilot)
     for recipe in recipes:
         sized, work = size_times(model, problem, recipe), bind_shards(recipe, problem).work
         works = tuple(work.gradients(n)) if work else (1,) * n
         if isinstance(method := recipe.method, LocalSGD):
             works = (min(method.least, method.n),) * n  # the fastest worker takes n steps
-            seconds = max(seconds, _time_jobs(sized.begin(n, 0), (method.n,) * n, n_errors).min())
+            seconds = max(seconds, time_jobs(sized, (method.n,) * n).min())
         elif isinstance(method, TimedRounds):
             works = (1,) * n  # a slow worker takes fewer steps
         jobs[sized.label, works] = sized
@@ -40,7 +51,7 @@ def estimate_job_seconds(
             run = simulate(method, "fixed", n_workers=n, jobs=_PILOT_JOBS * n, record=False)
             seconds = max(seconds, server.step * run.n_steps / _PILOT_JOBS)  # a busy server
     for (_, works), sized in jobs.items():
-        seconds = max(seconds, _time_jobs(sized.begin(n, 0), works, n_errors).max())
+        seconds = max(seconds, time_jobs(sized, works).max())
     return seconds
 
 
@@ -51,10 +62,18 @@ def size_times(times: AnyTimes | str, problem: Problem, recipe: Recipe) -> AnyTi
     return parse_times("times", times).sized(fitted.code_bytes, problem.dim, itemsize)
 
 
-def _time_jobs(clock: Clock, works: tuple[int, ...], n_errors: float) -> np.ndarray:
+def _time_jobs(
+    times: AnyTimes, works: tuple[int, ...], n_errors: float, pilot: Trace | None
+) -> np.ndarray:
     """Return the mean seconds per job of some workers, with messages and without hung jobs."""
+    clock = times.begin(len(works), pilot.header.seed if pilot else 0)
 
-    def compute(scales: np.ndarray, shape: float, key: int, worker: int, *job: float) -> float:
+    def compute(scales: np.ndarray, shape: float, key: int, worker: int, *job: Any) -> float:
+        if pilot:  # the IndexError after the worker's last job ends the sample
+            row = np.flatnonzero((pilot.jobs.worker == worker) & (pilot.jobs.start_time >= 0))[
+                job[0]
+            ]
+            job = pilot.jobs.draw[row], pilot.jobs.start_time[row]
         factor = slowness(clock.slowing, key, worker, *job) if clock.slowing.numbers.any() else 1
         return float(clock.seconds(scales, shape, key, worker, *job) * factor * works[worker])
 
