@@ -39,6 +39,18 @@ def test_only_converged_runs_tie(kind, metric):
     assert "Converged up to rounding: pure, sync" in " ".join(converged.notes())
 
 
+@pytest.mark.parametrize("protocol", ["raced-3", "grid"])
+def test_equal_runs_that_still_fall_have_not_converged(protocol):
+    rates = {"pure": 0.001, "pure+delayed-nesterov:momentum=0,every=3": 0.003}  # the same steps
+    problem = Single(A, B, n_workers=3, split="shared", batch=8)
+    options = {"metric": GAP, "steps": 12, "seeds": 6, "evaluations": 4, "protocol": protocol}
+    comparison = ag.compare(problem, "linear", list(rates), stepsizes=rates, **options)
+    first, second = (comparison.runs("", method)[0].loss[:, 0] for method in rates)
+    np.testing.assert_allclose(first, second, rtol=1e-6)
+    assert (np.diff(first) < -0.001).all()
+    assert "Converged" not in str(comparison)
+
+
 def test_tiny_values_that_still_fall_keep_their_winner():
     problem = ag.problems.LeastSquares(A, 0 * B, n_workers=4, split="shared", x0="ones")
     (ranking,) = compare(problem, "gradient_norm", 1000).rankings

@@ -77,6 +77,8 @@ def test_clients():
     [
         (["sync", "pure"], {"sync": 0.1, "pure": [0.1, 0.2]}, "learning rate of sync"),
         (["sync", "m-sync"], [0.1], "learning rates"),  # m is tuned
+        (["fedavg"], [0.1], "server rates"),  # the clients' rate is tuned
+        (["fedasync", "pure"], {"fedasync": 0.1, "pure": [0.1, 0.2]}, "server rate of fedasync"),
         (["sync", "pure"], [0.1, 0.2], ""),
         (["sync", "pure"], [0.1], ""),
     ],
@@ -91,7 +93,7 @@ def test_given_learning_rate_is_not_called_tuned(methods, stepsizes, given):
     for run in (result, sweep):
         caption = run.to_markdown(labels=methods)
         assert (f"on other seeds, except for the given {given}" in caption) == bool(given)
-    assert ("the given learning rate" in " ".join(str(sweep).split())) == bool(given)
+    assert (f"the given {given}" in " ".join(str(sweep).split())) == bool(given)
 
 
 def test_draw_per_gradient_is_stated_once():

@@ -43,7 +43,9 @@ def has_converged(outcome: Outcome, others: list[Outcome]) -> bool:
     gain = _measure_gap(outcome.all_finals(name), outcome.early_finals or outcome.all_finals(name))
     rivals = [other for other in others if other is not outcome and not other.same_as]
     if gain <= _FAR * error and any(
-        other.method != outcome.same_as and differ_by_rounding(outcome, other, name)
+        other.method != outcome.same_as
+        and differ_by_rounding(outcome, other, name)
+        and not _fall_together(outcome, other)
         for other in rivals
     ):
         return True
@@ -53,6 +55,14 @@ def has_converged(outcome: Outcome, others: list[Outcome]) -> bool:
     is_zero = is_zero and not any(_is_small_gap_real(outcome, other) for other in rivals)
     norm = outcome.spread("gradient_norm")[0]
     return is_zero or norm <= _estimate_error(outcome, "gradient_norm")
+
+
+def _fall_together(a: Outcome, b: Outcome) -> bool:
+    """Return True if two loss curves agree throughout and still move, as those of one method do."""
+    error, size = _estimate_error(a, "loss"), len(a._losses)
+    if not 0 < size == len(b._losses) or np.ptp(a._losses[max(size - 2, 0) // 2 :]) <= error:
+        return False
+    return np.allclose(a._losses, b._losses, rtol=0, atol=_FAR * error)
 
 
 def _is_small_gap_real(a: Outcome, b: Outcome) -> bool:

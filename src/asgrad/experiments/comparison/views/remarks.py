@@ -25,6 +25,7 @@ from asgrad.experiments.comparison.views.labels import get_scenario, rank_scenar
 from asgrad.methods import Minibatch, Sync
 
 _STEPSIZE = ("run", "stepsize")  # the role of its component in the setup record, and its name
+_CLIENT_RATES = ("work", "stepsize"), ("correction", "local_stepsize")
 _TIE_HINT = "precise=True (--precise) can find smaller leads, at several times the cost."
 _OVER_SELECTION_HINT = (
     "The synchronous rival waits for all clients of a round. Add m-sync, which is FedAvg with "
@@ -55,9 +56,11 @@ def describe_given_stepsizes(
     )
     if not given or all(source != TUNED for *_, source in settings):
         return ""
+    has_two = any(m in given and key in _CLIENT_RATES and s == TUNED for m, key, s in settings)
+    rate = "server rate" if has_two else "learning rate"
     if all(method in given for method, *_ in settings):  # only other parameters were tuned
-        return "learning rates"
-    return f"learning rate{'s' * (len(given) > 1)} of {', '.join(map(name, given))}"
+        return f"{rate}s"
+    return f"{rate}{'s' * (len(given) > 1)} of {', '.join(map(name, given))}"
 
 
 def lacks_momentum(comparison: ComparisonLike) -> bool:
