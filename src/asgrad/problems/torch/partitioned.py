@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from dataclasses import replace
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -77,16 +77,17 @@ class PartitionedModule(PartitionedProblem, ProbedProblem):
         """Move the samples to `device`. On an accelerator, all seeds then share one copy."""
         training, test = copy.copy(self._evaluation.training), copy.copy(self._evaluation.test)
         drawn_test = test if self._origin and self._origin.fraction else None
-        blocks = [training.source, *filter(None, [self._dropped, drawn_test and drawn_test.source])]
+        given: Any = training.source, self._dropped, drawn_test and drawn_test.source
+        blocks = list(filter(None, given))
         if self._is_on_accelerator and len(blocks) > 1:  # seeds exchange their samples
             stored = _concatenate(blocks).to_device(self.device)
-            parts = map(stored.ordered, list_rows(np.cumsum([0, *(b.n_rows for b in blocks)])))
+            parts: Any = map(stored.ordered, list_rows(np.cumsum([0, *(b.n_rows for b in blocks)])))
             training.source, self._dropped = next(parts), self._dropped and next(parts)
             if drawn_test:
                 drawn_test.source = next(parts)
         self._training = training.to_device(self.device)
         self._dropped = self._dropped and self._dropped.to_device(self.device)
-        moved = {"training": self._training, "test": test and test.to_device(self.device)}
+        moved: Any = {"training": self._training, "test": test and test.to_device(self.device)}
         self._evaluation = replace(self._evaluation, module=self._module, **moved)
 
     def _evaluate_on(self, training: ShardedData, test: ShardedData | None) -> Self:
