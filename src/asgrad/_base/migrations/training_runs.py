@@ -7,7 +7,7 @@ fields to replace in the trace's header.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -53,5 +53,6 @@ def _from_v2(run: dict[str, Any]) -> dict[str, Any]:
     return run | {"metadata": metadata}
 
 
-MIGRATIONS = {1: (2, _from_v1), 2: (3, _from_v2), 3: (4, dict)}
+type _Step = Callable[[dict[str, Any]], dict[str, Any]]
+MIGRATIONS: dict[int, tuple[int, _Step]] = {1: (2, _from_v1), 2: (3, _from_v2), 3: (4, dict)}
 """A predictor of version 4 may have marks of far values, and a divisor for each column."""
