@@ -1,4 +1,4 @@
-"""Random recipes that `torch_steps` supports, and a module with the traps of autograd."""
+"""Random recipes for `torch_steps`, and a module with the traps of autograd."""
 
 from __future__ import annotations
 
@@ -47,6 +47,7 @@ _DECAYS = [
     "weight_decay=0.2,decoupled=true,weight_decay_on=matrices",
 ]
 _OPTIMIZERS = ["sgd:", "heavy-ball:momentum=0.5,", "nesterov:momentum=0.7,", "adam:epsilon=1e-4,"]
+_OPTIMIZERS += ["amsgrad:epsilon=1e-4,"]
 _PARTS = [
     ["clip:0.5"],
     ["private-momentum:momentum=0.5", "private-momentum:momentum=0.7,nesterov=true"],
@@ -58,6 +59,8 @@ _PARTS = [
         "local-steps:n=3,stepsize=0.1,pseudo_gradient=true,proximal=0.3",
         "local-steps:n=3,stepsize=0.05,momentum=0.5,weight_decay=0.1,stepsize_decay=0.9",
         "local-steps:epochs=1,stepsize=0.05,pseudo_gradient=true",
+        "local-adam:n=2,epsilon=1e-4,weight_decay=0.1,proximal=0.3",
+        "local-adam:n=2,stepsize=0,epsilon=1e-4,weight_decay=0.1",
     ],
 ]
 

@@ -215,9 +215,8 @@ def torch_steps_transfer_no_models(state):
         ag.replay(trace, problem, 1e-3, evaluations=evaluations)
         return np.array([state.n_bytes_uploaded // 4, state.n_values_read])
 
-    with pytest.warns(AsgradWarning, match="torch_steps=True") as caught:
-        count(default, 2, 0)
-    assert len(caught) == 1
+    for problem in default, stepped:
+        count(problem, 2, 0)  # fills the caches
     assert ((count(default, 3, 0) - count(default, 2, 0)) // default.dim).tolist() == [1, 1]
     uploaded, read = count(stepped, 3, 0) - count(stepped, 2, 0)
     assert uploaded <= 4  # the indices of the batch
@@ -226,14 +225,14 @@ def torch_steps_transfer_no_models(state):
 
 
 def torch_steps_take_turns_without_float64(state):
-    from asgrad.engine.replay.torch_loop import TorchLoop
+    from asgrad.engine.replay.tensors.task import TensorTask
 
-    threads, step = set(), TorchLoop.step
+    threads, run = set(), TensorTask.run_batch
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
     expected = ag.replay(trace, build(device="cpu"), [0.1, 0.2], average=True).models
     with (
         mock.patch.object(state, "has_float64", False),
-        mock.patch.object(TorchLoop, "step", lambda *a: (threads.add(get_ident()), step(*a))),
+        mock.patch.object(TensorTask, "run_batch", lambda *a: threads.add(get_ident()) or run(*a)),
     ):
         options = {"n_workers": 1, "device": "gpu", "torch_steps": True}
         problem = TorchProblem(linear(), CROSS, (INPUTS, LABELS), **options)

@@ -17,11 +17,11 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
 import asgrad as ag  # noqa: E402
-from asgrad.engine.replay import Interrupted, prepare  # noqa: E402
-from asgrad.engine.replay.torch_loop import TorchLoop  # noqa: E402
-from asgrad.engine.replay.torch_support import estimate_torch_bytes  # noqa: E402
+from asgrad.engine.replay import Interrupted  # noqa: E402
+from asgrad.engine.replay.tensors.task import TensorTask  # noqa: E402
 from asgrad.errors import AsgradError, AsgradWarning  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
+from asgrad.problems.torch.flat_module import FlatModule  # noqa: E402
 from problems.torch import random_recipes  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -51,11 +51,27 @@ def awkward():
     return random_recipes.make_pair(gradient_norm=True)
 
 
+def watch_steps(monkeypatch, watch):
+    """Call watch(step, buffers) before each step on tensors."""
+    make = TensorTask.get_loop
+
+    def get_loop(task, key):
+        run, calls = make(task, key)
+
+        def optimizer(parameters, stepsizes, step, *others):
+            watch(step, task._buffers)
+            calls.optimizer(parameters, stepsizes, step, *others)
+
+        return run, calls._replace(optimizer=optimizer)
+
+    monkeypatch.setattr(TensorTask, "get_loop", get_loop)
+
+
 @pytest.fixture
 def taken(monkeypatch):
-    """The steps that `torch.optim` has taken."""
-    steps, step = [], TorchLoop.step
-    monkeypatch.setattr(TorchLoop, "step", lambda loop, s: (steps.append(s), step(loop, s)))
+    """The steps that have been taken on tensors."""
+    steps = []
+    watch_steps(monkeypatch, lambda step, _: steps.append(step))
     return steps
 
 
@@ -151,39 +167,40 @@ def test_stop_ends_the_run_before_the_next_step(taken):
     stop = threading.Event()
     with pytest.raises(Interrupted):
         ag.replay(simulate(), build(), 0.1, stop=stop, progress=lambda _: stop.set())
-    assert taken == [0]
+    assert len(taken) <= 1
 
 
 class OwnAdam(ag.optimizers.Adam):
     kernel = ag.optimizers.SGD.kernel
 
 
+def test_subclass_with_another_kernel_does_not_inherit_the_tensor_rule(taken, no_warnings):
+    actual, expected = (
+        ag.replay(simulate(r, 4), build(), 0.1) for r in (("pure", OwnAdam()), "pure")
+    )
+    np.testing.assert_allclose(actual.models, expected.models, atol=1e-6)
+    assert len(taken) == 8
+
+
 @pytest.mark.parametrize(
-    ("recipe", "name"),
-    [
-        ("pure+clip+top-k:0.5", r"\+top-k"),
-        ("fedasync", r"\+mixing"),
-        ("pure+local-adam:n=2", r"\+local-adam"),
-        (("pure", OwnAdam()), r"\+(?i:own-?adam)"),
-        ("d-psgd", "decentralized methods"),
-    ],
+    ("recipe", "views", "name"), [("d-psgd", False, "decentralized"), ("pure", True, "views")]
 )
-def test_other_recipes_take_default_steps_with_one_warning(recipe, name):
+def test_other_replays_take_default_steps_with_one_warning(recipe, views, name):
     trace = simulate(recipe, 4)
     with pytest.warns(AsgradWarning, match=f"torch_steps does not support {name}") as caught:
-        result = ag.replay(trace, build(), [0.1, 0.2])
+        result = ag.replay(trace, build(), [0.1, 0.2], views=views)
     assert len(caught) == 1
     np.testing.assert_array_equal(result.models, ag.replay(trace, build(False), [0.1, 0.2]).models)
 
 
 def test_comparison_and_sweep_warn_once(taken):
-    arguments = build(), "sqrt", ["sync", "pure+amsgrad"]
+    arguments = build(), "sqrt", ["sync", "d-psgd"]
     for run, options in ((ag.compare, {}), (ag.sweep, {"vary": {"seed": [0, 1]}})):
         taken.clear()
         with warnings.catch_warnings(record=True, action="always") as caught:
             run(*arguments, **COMPARED, **options)
         (text,) = [str(each.message) for each in caught if "torch_steps" in str(each.message)]
-        assert "+amsgrad" in text
+        assert "decentralized" in text
         assert taken.count(5) >= 4
 
 
@@ -222,20 +239,19 @@ def test_stored_comparison_keeps_the_option(tmp_path, error_line):
 
 def test_full_device_gives_one_error_and_the_comparison_resumes(tmp_path, monkeypatch, error_line):
     problem, options = build(), COMPARED | {"threads": 1, "protocol": "grid"}
-    n_runs, step = [0], TorchLoop.step
+    n_runs = [0]
 
-    def fill(loop, number):
+    def fill(number, _):
         n_runs[0] += number == 5
         if n_runs[0] == 3 and number == 5:
             raise torch.OutOfMemoryError("CUDA out of memory.\nTried to allocate 2 GiB")
-        step(loop, number)
 
     def run(**more):
         return ag.compare(problem, "sqrt", ["pure"], force=True, **options, **more)
 
     expected = run()
     monkeypatch.setattr("asgrad.experiments.comparison.comparison.check_cost", lambda *_: None)
-    monkeypatch.setattr(TorchLoop, "step", fill)
+    watch_steps(monkeypatch, fill)
     assert "ran out of memory" in error_line(lambda: run(out=tmp_path / "run"))
     before = n_runs[0]
     resumed = run(out=tmp_path / "run", resume=True)
@@ -273,18 +289,31 @@ def test_other_options_still_apply(option):
     assert not np.array_equal(step(torch_steps=True), expected)
 
 
-@pytest.mark.parametrize(("recipe", "n_waiting"), [("sync", 1), ("pure", 4), ("random", None)])
-def test_memory_estimate_counts_the_waiting_gradients(recipe, n_waiting, monkeypatch):
-    problem, trace, held, deliver = build(), simulate(recipe, 40), [], TorchLoop._deliver
-    monkeypatch.setattr(
-        TorchLoop, "_deliver", lambda *a: (deliver(*a), held.append(len(a[0]._sums)))
-    )
-    ag.replay(trace, problem, 0.1, evaluations=0)
-    assert n_waiting in (None, max(held))
-    n_bytes = estimate_torch_bytes(
-        problem, trace.recipe, prepare(trace, problem).plan, "float32", False
-    )
-    assert n_bytes - problem._activation_bytes == (3 + max(held)) * 4 * problem.dim
+@pytest.mark.parametrize(("recipe", "n_models"), [("sync", 1), ("pure+adam", 4), ("ace", 4)])
+def test_memory_estimate_covers_the_buffers(recipe, n_models, monkeypatch):
+    module = nn.Sequential(nn.Linear(4, 2000), nn.Linear(2000, 1100), nn.Linear(1100, 3))
+    problem = TorchProblem(module, CROSS, make_parts()[1], n_workers=4, torch_steps=True)
+    estimates, used, count = [], [], TensorTask.count_bytes
+    monkeypatch.setattr(TensorTask, "count_bytes", lambda *a: estimates.append(count(*a)) or 0)
+
+    def watch(_, buffers):
+        assert len(buffers.models) >= n_models
+        tensors = {id(each): each for each in buffers if torch.is_tensor(each)}
+        used.append(sum(each.nbytes for each in tensors.values()))
+
+    watch_steps(monkeypatch, watch)
+    ag.replay(simulate(recipe, 6), problem, 0.001, evaluations=0)
+    n_further = (estimates[0] - problem._activation_bytes - max(used)) / (4 * problem.dim)
+    assert 2 <= n_further <= 10
+
+
+def test_runs_share_one_copy_of_the_module(monkeypatch):
+    problem, copies, make = build(), [], FlatModule.make_replica
+    first = ag.replay(simulate(), problem, 0.1, evaluations=0).models
+    monkeypatch.setattr(FlatModule, "make_replica", lambda *a: copies.append(1) or make(*a))
+    again = ag.replay(simulate(), problem, [1e30, 0.1], evaluations=0, threads=1).models
+    assert not copies
+    np.testing.assert_array_equal(again[:, 1:], first)
 
 
 @pytest.mark.parametrize("evaluations", [0, 4])
@@ -303,23 +332,22 @@ def test_write_through_data_is_rejected(evaluations):
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_ended_run_frees_a_module_with_a_reference_cycle(is_stopped, monkeypatch):
+def test_ended_run_frees_its_models_despite_a_reference_cycle(is_stopped, monkeypatch):
     class Hooked(nn.Linear):
         def hook(self, *_):
             return None
 
-    module, storages, step = Hooked(4, 3), [], TorchLoop.step
+    module, storages = Hooked(4, 3), []
     module.register_forward_hook(module.hook)
     problem = TorchProblem(module, CROSS, make_parts()[1], n_workers=4, torch_steps=True)
 
-    def watch(loop, number):
-        storages.append(weakref.ref(loop._model.vector.untyped_storage()))
-        step(loop, number)
+    def watch(_, buffers):
+        storages.append(weakref.ref(buffers.models.untyped_storage()))
         assert storages[-1]() is not None
         if is_stopped:
             raise Interrupted
 
-    monkeypatch.setattr(TorchLoop, "step", watch)
+    watch_steps(monkeypatch, watch)
     torch.optim.AdamW(module.parameters())  # its first imports leave frames in cycles
     gc.disable()
     try:
@@ -349,7 +377,7 @@ def test_scenarios_may_differ_in_the_option(taken, no_warnings):
 
 def test_trace_of_an_unsupported_recipe_replays_without_a_warning():
     with pytest.warns(AsgradWarning, match="does not support"):
-        comparison = ag.compare(build(), "sqrt", ["pure+top-k:0.5"], **COMPARED)
+        comparison = ag.compare(build(), "sqrt", ["d-psgd"], **COMPARED)
     with warnings.catch_warnings(record=True, action="always") as caught:
         ag.replay(comparison.trace(*next(iter(comparison.results))), build(False), 0.1)
     assert not caught

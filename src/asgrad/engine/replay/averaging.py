@@ -7,9 +7,12 @@ away: after a million steps, the average could remain 0.5% from a model that no 
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
-from asgrad.kernels import noinline
+from asgrad.kernels import jitable, noinline
+from asgrad.kernels.blocks import tensor_form_of
 from asgrad.kernels.vectors import aligned_zeros, flattened
 
 POWER = 8
@@ -30,8 +33,18 @@ def count_average_bytes(dim: int, n_lanes: int) -> int:
 
 
 @noinline
-def update_average(average, x, step):
-    """Advance `average` from a_{step − 1} to a_step, given the model `x` after `step` steps."""
-    weight, mean, new = (POWER + 1) / (step + POWER), flattened(average), flattened(x)
+def _move_toward(average, x, weight):
+    mean, new = flattened(average), flattened(x)
     for i in range(mean.size):
         mean[i] += weight * (new[i] - mean[i])
+
+
+@tensor_form_of(_move_toward)
+def _blend(average: Any, x: Any, weight: float) -> None:
+    average.mul_(1 - weight).add_(x, alpha=weight)
+
+
+@jitable
+def update_average(average, x, step):
+    """Advance `average` from a_{step − 1} to a_step, given the model `x` after `step` steps."""
+    _blend(average, x, (POWER + 1) / (step + POWER))

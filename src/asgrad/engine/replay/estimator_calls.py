@@ -50,12 +50,14 @@ class EstimatorJobs:
         Replaces the problem's gradient kernel.
     """
 
+    _on_tensors = False
+
     def __init__(
         self, estimator: Estimator, problem: Problem, packed: Packed, encoder: Encoder | None,
         gradient: Callable | None = None,
     ):  # fmt: skip
         counts = get_sample_counts(problem)
-        self.hooks = HookRunner(estimator, problem, is_diverged, counts)
+        self.hooks = HookRunner(estimator, problem, is_diverged, counts, self._on_tensors)
         self._gradient = partial(gradient or problem._kernels_for(packed).gradient, *packed)
         n_floats, n_picks = problem.workspace(1)
         self._scratch, self._picks = np.empty(n_floats, packed.values.dtype), np.arange(n_picks)
@@ -84,7 +86,9 @@ class EstimatorJobs:
         """
         stream = key, job["worker"], draw
         encode = partial(self._encode_message, stream, memory, scratch) if self._encode else None
-        functions = JobFunctions(job["work"], out[:, 0], stream, self._compute_gradient, encode)
+        functions = JobFunctions(
+            job["work"], out[:, 0], stream, self._compute_gradient, encode, self.hooks.arrays
+        )
         self.hooks.compute(job, split_state(self.hooks.layouts.worker, memory.ravel()), functions)
 
     def _compute_gradient(self, x: np.ndarray, stream: Stream, sample: int) -> np.ndarray:
@@ -115,25 +119,34 @@ class EstimatorJobs:
         for lane in views.lanes:
             job = views.make_job(row, lane)
             if not (self._encode or self._has_state):  # nothing needs to be contiguous
-                out = g[lane.column]
-                functions = JobFunctions(job["work"], out, stream, self._compute_gradient, None)
+                out, arrays = g[lane.column], self.hooks.arrays
+                functions = JobFunctions(
+                    job["work"], out, stream, self._compute_gradient, None, arrays
+                )
                 self.hooks.compute(job, (), functions)
                 continue
             column = np.s_[..., lane.number : lane.number + 1]
-            has_memory = buffers.encoder_memory.size
+            has_memory = len(buffers.encoder_memory)
             state = (buffers.encoder_memory[worker] if has_memory else buffers.models[:0])[column]
+            if len(views.lanes) == 1:
+                self.compute(job, draw, key, state, buffers.encoder_scratch, g)
+                continue
             memory, out = np.ascontiguousarray(state), np.ascontiguousarray(g[column])
             self.compute(job, draw, key, memory, buffers.encoder_scratch, out)
-            if len(views.lanes) > 1:
-                state[...], g[column] = memory, out
+            state[...], g[column] = memory, out
 
 
 def make_server_calls(
-    estimator: Estimator, problem: Problem, correction: Correction | None, key: int
+    estimator: Estimator,
+    problem: Problem,
+    correction: Correction | None,
+    key: int,
+    on_tensors: bool = False,
 ) -> dict[str, Callable[..., Any]]:
     """Return the fields `receive` and `direction` of `ReplayCalls`, if the estimator needs them.
 
-    `key` is that of the run's gradient stream, and seeds the hooks' generators.
+    `key` is that of the run's gradient stream, and seeds the hooks' generators. `on_tensors` says
+    whether the model-sized buffers are tensors.
     """
     counts = get_sample_counts(problem)
     if weighs_state(estimator, correction):
@@ -143,7 +156,7 @@ def make_server_calls(
         )
         estimator = copy(estimator)
         object.__setattr__(estimator, "_weights", tuple(weights.tolist()))
-    hooks = HookRunner(estimator, problem, is_diverged, counts)
+    hooks = HookRunner(estimator, problem, is_diverged, counts, on_tensors)
     n_sent = hooks.layouts.sent.size
     n_calls = 0  # in this step; training and replay number the rows of their plans differently
     last_step, views = -1, _Views(hooks, starts=moves_start(estimator))

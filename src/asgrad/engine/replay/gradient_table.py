@@ -8,9 +8,12 @@ recomputed periodically to bound its rounding error.
 
 from __future__ import annotations
 
+from typing import Any
+
 from asgrad.kernels import jitable, noinline
+from asgrad.kernels.blocks import add_scaled, scale_columns, set_zero, tensor_form_of
 from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, multiply, store, subtract
-from asgrad.kernels.vectors import add_scaled, flattened, prefetch, scale_columns, set_zero
+from asgrad.kernels.vectors import flattened, prefetch
 
 _MIN_REFRESH, _REFRESH_PER_WORKER = 256, 4  # steps; see `table_refresh_period`
 _PREFETCH_DISTANCE = 256  # elements of a table entry
@@ -85,7 +88,7 @@ def change_entry(plan, buffers, row, computed):
 
 
 @noinline
-def _update_entry_and_sum(entry, table_sum, gradient, coefficients):
+def _update_arrays(entry, table_sum, gradient, coefficients):
     """Add a gradient to a gradient table entry, and update the table's weighted sum to match.
 
     `coefficients` holds the entry's old weight, its new weight, and 1 to keep or 0 to discard its
@@ -109,6 +112,13 @@ def _update_entry_and_sum(entry, table_sum, gradient, coefficients):
         new = keeps * held[i] + g[i]
         total[i] = (total[i] - before * held[i]) + after * new
         held[i] = new
+
+
+@tensor_form_of(_update_arrays)
+def _update_entry_and_sum(entry: Any, table_sum: Any, gradient: Any, coefficients: Any) -> None:
+    before, after, keeps = coefficients.tolist()
+    table_sum.sub_(entry, alpha=before)
+    table_sum.add_(entry.add_(gradient) if keeps else entry.copy_(gradient), alpha=after)
 
 
 @jitable

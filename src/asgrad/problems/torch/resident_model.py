@@ -1,4 +1,4 @@
-"""The model of one run with `torch_steps`, which stays on the module's device."""
+"""A copy of a problem's module that computes gradients at tensors on its device."""
 
 from __future__ import annotations
 
@@ -15,59 +15,107 @@ from asgrad.problems.torch.replica import MODIFIED
 
 _CHECK_INTERVAL = 7  # gradients; a prime, so that the check rarely meets the same workers
 Tensors = list[torch.Tensor]
-"""A model-sized vector, as one tensor per trainable parameter."""
+"""A model-sized vector in pieces; see `ResidentModel.split`."""
 
 
 class ResidentModel:
-    """A copy of the module of a `TorchProblem`, whose parameters start at `x0`.
+    """A copy of the module of a `TorchProblem` for runs with `torch_steps`, in a given `dtype`.
 
     The copy is not the thread's, because evaluations and users' scores overwrite that one.
+
+    Attributes
+    ----------
+    problem : TorchProblem or None
+        The problem of the current run. The problems of several seeds share one module.
+    vector : torch.Tensor of shape (dim,)
+        The model after `load`. Local steps write to it, or to its views `pieces`.
+    optional : collection of int
+        The indices of the parameters that may get no gradient.
     """
 
-    def __init__(self, problem: Any, x0: np.ndarray, dtype: str):
-        self._problem, self._replica = problem, problem._module.make_replica(np.dtype(dtype))
-        self.vector: torch.Tensor = self._replica.load_parameters(x0)
-        self.tensors: Tensors = problem._module.split(self.vector)
-        """Views of `vector`. Writing to either changes the model."""
+    def __init__(self, problem: Any, dtype: str):
+        self.problem, self._replica = problem, problem._module.make_replica(np.dtype(dtype))
+        self.optional = problem.optional_tensors
+        self.vector = self._current = self._replica._vector
+        self.pieces = self.split(self.vector)
         self._is_modified = self.vector.new_zeros((), dtype=torch.bool)
 
-    def close(self) -> None:
-        """Free the model's memory."""
-        self._replica.release()
-        del self._replica, self.vector, self.tensors
+    def split(self, flat: torch.Tensor) -> Tensors:
+        """Return views of a vector of shape (dim,) that line up with the pieces of a gradient."""
+        return self._replica._split(flat)
+
+    def load(self, x: torch.Tensor) -> None:
+        """Compute the next gradients at `vector`, and set it to the model `x`."""
+        if self._current is not self.vector:
+            self._replica.view_model(self.vector)
+        self._current = self.vector.copy_(x)
+
+    def read(self, x: torch.Tensor) -> None:
+        """Compute the next gradients at `x`, which must not change. A CPU needs no copy of it."""
+        if x.is_cpu:
+            self._current = x
+            self._replica.view_model(x)
+        else:
+            self.load(x)
+
+    def mask_unused(self, model: Tensors, gradient: Tensors) -> Tensors:
+        """Return `model` with zeros for the optional parameters that have no `gradient`."""
+        return [y * gradient[i].any() if i in self.optional else y for i, y in enumerate(model)]
+
+    def write_gradient(self, worker: int, draw: int, key: int, out: torch.Tensor) -> None:
+        """Write the result of `compute_gradient` to `out`, of shape (dim,)."""
+        join_pieces(self.compute_gradient(worker, draw, key), out)
 
     def compute_gradient(self, worker: int, draw: int, key: int) -> Tensors:
-        """Return a stochastic gradient at the current model. The caller may overwrite it."""
-        problem, replica = self._problem, self._replica
+        """Return a stochastic gradient. The caller may overwrite it, and so may the next call."""
+        problem = self.problem
         rng = problem._generator(job_stream(key, worker, draw) & (2**63 - 1))
         try:
-            module, index = replica.prepare_current(), problem._get_draw_index(draw, key)
-            before = None if replica.n_gradients % _CHECK_INTERVAL else self._compute_checksum()
-            g = problem._backpropagate(replica, module, worker, index, rng, replica.take_gradients)
-            if before is not None:  # a write through `.data` leaves the version counter unchanged
+            is_checked = self._replica.n_gradients % _CHECK_INTERVAL == 0
+            before = self._compute_checksum() if is_checked else None
+            g = self._differentiate(worker, problem._get_draw_index(draw, key), rng)
+            if is_checked:  # a write through `.data` leaves the version counter unchanged
                 self._is_modified |= before != self._compute_checksum()
-            return g  # type: ignore[no-any-return]
+            return g
         except Exception as error:
             if isinstance(error, AsgradError) or is_out_of_memory(error):
                 raise
-            if not is_diverged(self.vector):
+            if not is_diverged(self._current):
                 raise GradientError.of("TorchProblem", worker, draw, error) from error
-        return [torch.full_like(part, torch.nan) for part in self.tensors]
+        return self.split(torch.full_like(self.vector, torch.nan))
+
+    def _differentiate(self, worker: int, draw: int, rng: Any) -> Tensors:
+        replica = self._replica
+        return self.problem._backpropagate(  # type: ignore[no-any-return]
+            replica, replica.prepare_current(), worker, draw, rng, replica.take_gradients
+        )
 
     def _compute_checksum(self) -> torch.Tensor:
-        return self.vector.view(torch.int32).sum(dtype=torch.int32)
+        return self._current.view(torch.int32).sum(dtype=torch.int32)
 
-    def check_writes(self) -> None:
-        """Raise if the module has written to the model. This reads one value from the device."""
+    def end_run(self) -> None:
+        """Release the tensors and the problem of a run; raise if the module wrote to its model."""
+        self._replica.forget_models()
+        self.problem, self._current = None, self.vector
         if self._is_modified:
             raise AsgradError(MODIFIED)
 
-    def check_drift(self) -> None:
-        """Raise if the module has changed during the run. This overwrites the model."""
+    def check_drift(self, problem: Any) -> None:
+        """Raise if the module of `problem` has changed during a run. This overwrites `vector`."""
         replica = self._replica
         if replica.n_gradients > 1:
-            is_due = replica.n_gradients >= FIRST_CHECK or not self._problem._module.is_large
-            self._problem._check_drift(replica, 0, is_due)
+            is_due = replica.n_gradients >= FIRST_CHECK or not problem._module.is_large
+            problem._check_drift(replica, 0, is_due)
+
+    def release(self) -> None:
+        """Free the tensors, which a module with a reference cycle would keep in memory."""
+        self._replica.release()
+        vars(self).clear()
+
+
+def join_pieces(pieces: Tensors, out: torch.Tensor) -> None:
+    """Write the vector that consists of `pieces` to `out`, of shape (dim,)."""
+    torch.cat([piece.reshape(-1) for piece in pieces], out=out)
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:
@@ -77,8 +125,3 @@ def is_out_of_memory(error: BaseException | None) -> bool:
     return error is not None and (
         isinstance(error, torch.OutOfMemoryError) or is_out_of_memory(error.__cause__)
     )
-
-
-def zeros_like(tensors: Tensors) -> Tensors:
-    """Return the zero vector with the layout of `tensors`."""
-    return [torch.zeros_like(part) for part in tensors]

@@ -119,7 +119,7 @@ def _count_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> int:
     takes_torch_steps = problem._has_torch_steps and not find_torch_obstacle(problem, recipe)
     if takes_torch_steps or (is_module and problem.dim >= _PILOT_DIM):
         trace = simulate_pilot(plan, scenario, recipe)
-        pilot, n_slots, n_entries = plan_replay(trace, np.zeros(0, np.int64))
+        _, n_slots, n_entries = plan_replay(trace, np.zeros(0, np.int64))
     else:
         n_slots = 1 if is_sparse else problem.n_workers + 1
         method = copy_deeply(plan.bind(scenario, recipe, seed).method)
@@ -128,7 +128,8 @@ def _count_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> int:
         recipe = set_tuned_parameter(recipe, WORKER, MOMENTA[-1])  # one buffer per worker
     if takes_torch_steps:
         final = problem.dim * np.dtype(dtype).itemsize
-        return final + estimate_torch_bytes(problem, recipe, pilot, dtype, plan.horizon.average)
+        average = plan.horizon.average
+        return final + estimate_torch_bytes(problem, recipe, dtype, n_slots, n_entries, average)
     limit = limit_large_batch(problem, is_sparse) if is_wide(problem) else None
     n_batched = min(n_lanes, limit or n_lanes)
     buffers = estimate_buffer_bytes(

@@ -11,6 +11,7 @@ from numba import types
 
 from asgrad._base.component import Component
 from asgrad.kernels import HasKernel, inlined, noinline
+from asgrad.kernels.blocks import tensor_form_of
 
 
 def encoder_type(f: Any) -> Any:
@@ -221,11 +222,16 @@ def get_local_drift(encoder: Encoder | None) -> float:
 
 
 @noinline
-def compute_local_model(view, x, stepsizes, drift, g):
-    """Write the worker's local model x − γ c g to `view`, with c = `drift` and γ per column."""
+def _compute_local_array(view, x, stepsizes, drift, g):
     for i in range(x.shape[0]):
         for lane in range(x.shape[1]):
             view[i, lane] = x[i, lane] - stepsizes[lane] * (x.dtype.type(drift) * g[i, lane])
+
+
+@tensor_form_of(_compute_local_array)
+def compute_local_model(view: Any, x: Any, stepsizes: np.ndarray, drift: float, g: Any) -> None:
+    """Write the worker's local model x − γ c g to `view`, with c = `drift` and γ per column."""
+    view.copy_(x).sub_(g, alpha=stepsizes.item(0) * drift)
 
 
 @inlined

@@ -3,14 +3,17 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from asgrad.kernels import inlined, jitable
+from asgrad.kernels.blocks import tensor_form_of
 from asgrad.kernels.vectors import flattened, prefetch
 
 _PREFETCH_DISTANCE = 16  # in coordinates
 
 
 @inlined
-def _add_residual(g, error):
+def _add_residual_array(g, error):
     """Add the residual `error` to the gradient `g`, and store the sum in both arrays."""
     flat_g, flat_error = flattened(g), flattened(error)
     for i in range(flat_g.size):
@@ -20,11 +23,21 @@ def _add_residual(g, error):
 
 
 @inlined
-def _update_residual(error, g):
+def _update_residual_array(error, g):
     """Subtract the compressed gradient `g` from the uncompressed one in `error`, in place."""
     flat_g, flat_error = flattened(g), flattened(error)
     for i in range(flat_g.size):
         flat_error[i] -= flat_g[i]
+
+
+@tensor_form_of(_add_residual_array)
+def _add_residual(g: Any, error: Any) -> None:
+    error.copy_(g.add_(error))
+
+
+@tensor_form_of(_update_residual_array)
+def _update_residual(error: Any, g: Any) -> None:
+    error.sub_(g)
 
 
 @inlined

@@ -3,10 +3,33 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from asgrad.kernels import jitable
-from asgrad.kernels.vectors import add_scaled, scale_columns
+from asgrad.kernels.blocks import add_scaled, scale_columns, tensor_form_of
+
+
+@jitable
+def _decay_array(d, x, scales, decoupled, optional):
+    if optional and not d.any():
+        return
+    if decoupled:
+        scale_columns(x, scales)
+    else:
+        add_scaled(d, scales, x)
+
+
+@tensor_form_of(_decay_array)
+def _decay(d: Any, x: Any, scales: np.ndarray, decoupled: bool, optional: bool) -> None:
+    """Decay one range of the model. An optional tensor is tested without reading the device."""
+    if not optional:
+        _decay_array(d, x, scales, decoupled, False)
+    elif decoupled:
+        x.copy_((scales.item(0) * x).where(d.any(), x))
+    else:
+        d.add_(x * d.any(), alpha=scales.item(0))
 
 
 @jitable
@@ -20,9 +43,4 @@ def apply_weight_decay(params, stepsizes, scales, d, x):
         shrunk = 1.0 - np.float64(stepsizes[lane]) * params.weight_decay
         scales[lane] = shrunk if params.decoupled else params.weight_decay
     for begin, end, optional in params.decayed:
-        if optional and not d[begin:end].any():
-            continue
-        if params.decoupled:
-            scale_columns(x[begin:end], scales)
-        else:
-            add_scaled(d[begin:end], scales, x[begin:end])
+        _decay(d[begin:end], x[begin:end], scales, params.decoupled, optional)

@@ -64,6 +64,7 @@ class Dasha(SummedState, HasDefaults):
     name: ClassVar[str] = "dasha"
     reference: ClassVar[str] = "DASHA, arXiv 2202.01268"
     default_method = "sync"
+    _uses_only_operators = True
     worker_state = ("h", "g", "previous", "has_started")
     server_state = ("g",)
     _default_a = 1.0

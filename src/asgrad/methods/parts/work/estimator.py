@@ -77,6 +77,9 @@ class Estimator(Work):
     sent : tuple of str
         Names of further arrays of the server, which travel with each model version. A job sees
         them as they were when the model that it reads was created.
+    uses_tensors : bool
+        Whether the hooks get PyTorch tensors instead of NumPy arrays. With `torch_steps`, these are
+        on the module's device, so no vector is copied to the host. Otherwise, they are on the CPU.
     default_method : str
         The method of a recipe that names only this estimator, such as "sync"; empty for none.
     typical_stepsize : float > 0, optional
@@ -131,9 +134,11 @@ class Estimator(Work):
     worker_state: ClassVar[tuple[str, ...]] = ()
     server_state: ClassVar[tuple[str, ...]] = ()
     sent: ClassVar[tuple[str, ...]] = ()
+    uses_tensors: ClassVar[bool] = False
     default_method: ClassVar[str] = ""
     typical_stepsize: ClassVar[float | None] = None
     _n_workers = 1  # see `bind_workers`
+    _uses_only_operators = False  # see `takes_tensors`
     _moves_start = False  # see `Aggregator.start_model`
     _is_frozen = False  # True in the copy whose hooks are called
 
@@ -280,6 +285,16 @@ def bind_workers(estimator: Estimator, n_workers: int, variance: float | None = 
     bound = copy(bound if variance is None else bound.for_encoder(variance))
     object.__setattr__(bound, "_n_workers", n_workers)
     return bound
+
+
+def takes_tensors(estimator: Estimator) -> bool:
+    """Return True if the hooks get tensors in a replay on tensors.
+
+    A built-in estimator that uses only operators takes whatever the engine has. Its subclass may
+    need NumPy.
+    """
+    is_neutral = estimator._uses_only_operators and is_builtin(type(estimator))
+    return bool(estimator.uses_tensors) or is_neutral
 
 
 def has_receive(work: Work | None) -> bool:

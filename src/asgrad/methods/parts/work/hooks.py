@@ -12,13 +12,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import FrozenInstanceError
 from functools import cached_property
 from numbers import Integral
+from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
-from numpy import ndarray
 
 from asgrad.errors import AsgradError, describe_error, pluralize, short_repr, warn
-from asgrad.methods.parts.work.estimator import Estimator, Layout, get_layouts
+from asgrad.methods.parts.work.estimator import Estimator, Layout, get_layouts, takes_tensors
+from asgrad.methods.parts.work.hook_arrays import HookArrays, Mistake
 from asgrad.methods.parts.work.shared_state import freeze, watch_state
 
 Fields = dict[str, Any]
@@ -32,14 +33,13 @@ On the server, the key is followed by the step and the message's position in it,
 `direction`. Checkpoints thus need no generator state. Stored runs depend on these numbers.
 """
 _SERVER, _FINISHED_JOB, _RUNNING_JOB, _START = 1, 2, 3, 4  # separate the hooks' generators
+_OWN_FILES = {
+    str(Path(__file__).with_stem(stem)) for stem in ("hooks", "hook_arrays", "hook_tensors")
+}
 
 
 class EstimatorError(AsgradError):
     """An estimator's hook raised an exception or broke the rules of `Estimator`."""
-
-
-class _Mistake(Exception):
-    """A broken rule, before the hook and its line are added to the message."""
 
 
 class _Namespace:
@@ -57,7 +57,7 @@ class _Namespace:
 
     def __setattr__(self, name: str, value: object) -> None:
         if name not in self._writable:
-            raise _Mistake(_describe_assignment(type(self).__name__, name, hasattr(self, name)))
+            raise Mistake(_describe_assignment(type(self).__name__, name, hasattr(self, name)))
         self.__dict__[name] = value
 
 
@@ -95,6 +95,8 @@ class JobFunctions:
         Returns a new array with the gradient, given a contiguous model, `stream` and a sample.
     encode : callable or None
         Encodes `out` in place.
+    arrays : HookArrays
+        Converts between the engine's arrays and the hook's.
     """
 
     def __init__(
@@ -104,7 +106,9 @@ class JobFunctions:
         stream: Stream,
         compute_gradient: Callable[[np.ndarray, Stream, int], np.ndarray],
         encode: Callable[[np.ndarray], None] | None,
+        arrays: HookArrays,
     ):
+        self._arrays = arrays
         self.work = work
         self.out = out
         self.stream = stream
@@ -121,19 +125,20 @@ class JobFunctions:
         """Return the worker's stochastic gradient at `x` on the job's minibatch `sample`."""
         self.n_gradients += 1
         if self.n_gradients > self.work:
-            raise _Mistake(
+            raise Mistake(
                 f"the job is charged for {pluralize(self.work, 'gradient')}, but calls "
                 "job.gradient more often; increase the estimator's n or the method's work"
             )
         is_integer = type(sample) is int or isinstance(sample, Integral)
         if not (is_integer and 0 <= sample < self.work):
-            raise _Mistake(
+            raise Mistake(
                 f"sample must be an integer from 0 to job.work - 1 = {self.work - 1}, got "
                 f"{short_repr(sample)}"
             )
-        self.point = point = _as_array_like("the x of job.gradient", x, self.out).copy()
+        arrays = self._arrays
+        self.point = point = arrays.clone(arrays.take("the x of job.gradient", x, self.out))
         try:
-            return self._compute_gradient(point, self.stream, int(sample))
+            return arrays.view(self._compute_gradient(point, self.stream, int(sample)))
         except Exception as error:
             self.failure = error
             raise
@@ -141,13 +146,13 @@ class JobFunctions:
     def send(self, vector: np.ndarray) -> np.ndarray:
         """Encode `vector` as the job's message, and return what the server receives."""
         if self.has_sent:
-            raise _Mistake("job.send must be called once, but is called again")
+            raise Mistake("job.send must be called once, but is called again")
         out = self.out
-        out[...] = _as_array_like("the vector of job.send", vector, out)
+        out[...] = self._arrays.take("the vector of job.send", vector, out)
         self.has_sent = True
         if self._encode:
             self._encode(out)
-        return out.copy()
+        return self._arrays.give(out)
 
 
 class HookRunner:
@@ -164,6 +169,8 @@ class HookRunner:
         then NaN, so that one stepsize does not end the replay of the others.
     sample_counts : sequence of int
         The size of each worker's shard; empty if the problem has no samples.
+    on_tensors : bool
+        Whether the engine's model-sized vectors are tensors.
     """
 
     def __init__(
@@ -172,7 +179,13 @@ class HookRunner:
         problem: Any,
         is_diverged: Callable[[np.ndarray], bool],
         sample_counts: Sequence[int] = (),
+        on_tensors: bool = False,
     ):
+        self.arrays = HookArrays()
+        if on_tensors or estimator.uses_tensors:
+            from asgrad.methods.parts.work.hook_tensors import HookTensors  # imports PyTorch
+
+            self.arrays = HookTensors(takes_tensors(estimator))
         self._sample_counts = sample_counts
         self.layouts = get_layouts(estimator, problem.dim, problem.n_workers)
         self._estimator = freeze(estimator)
@@ -190,29 +203,30 @@ class HookRunner:
         self, x: np.ndarray, sent: np.ndarray, step: int, worker: int, work: int, stepsize: float
     ) -> Fields:
         """Return the attributes that `job` has both in `compute` and in `receive`."""
-        job = {"x": x.copy(), "step": step, "worker": worker, "work": work, "stepsize": stepsize}
+        give = self.arrays.give
+        job = {"x": give(x), "step": step, "worker": worker, "work": work, "stepsize": stepsize}
         if len(self._sample_counts):  # state of this name replaces it
             job["n_samples"] = int(self._sample_counts[worker])
         for name, span, shape in self.layouts.sent.arrays:
-            job[name] = sent[span].reshape(shape).copy()
+            job[name] = give(sent[span].reshape(shape))
         return job
 
     def compute(self, job: Fields, memory: Arrays, functions: JobFunctions) -> None:
         """Write a job's message to `functions.out`, and update the worker's `memory`."""
         x = job["x"]
-        initial = x.copy() if job["step"] == 0 else None
+        initial = x.copy() if job["step"] == 0 and isinstance(x, np.ndarray) else None
         job["gradient"] = functions.gradient
         job["send"] = functions.send
         job["_stream"] = functions.stream
-        views = _read(memory, job) if memory else {}
+        views = _read(self.arrays, memory, job) if memory else {}
         namespace = self._running_job()
         _set_fields(namespace, job)
         try:
             self._estimator.compute(namespace)
             if not functions.has_sent:
-                raise _Mistake("it must call job.send(vector) once, but returned without")
+                raise Mistake("it must call job.send(vector) once, but returned without")
             if memory:
-                _write(memory, job, views)
+                _write(self.arrays, memory, job, views)
             if initial is not None and not functions.out.any() and (x != initial).any():
                 warn(
                     f"{type(self._estimator).__name__}.compute changes job.x in place and sends "
@@ -240,19 +254,20 @@ class HookRunner:
         `memory` is the server's state, which is updated.
         """
         fields = self._make_server(x, step, stepsize, stream)
-        views = _read(memory, fields)
+        arrays = self.arrays
+        views = _read(arrays, memory, fields)
         server = self._server()
         _set_fields(server, fields)
         try:
             if job is None:
-                result = self._estimator.direction(server, vector.copy())
+                result = self._estimator.direction(server, arrays.give(vector))
             else:
                 job["_stream"] = stream
                 namespace = self._finished_job()
                 _set_fields(namespace, job)
-                result = self._estimator.receive(server, vector.copy(), namespace)
-            vector[...] = _as_array_like("the return value", result, vector)
-            _write(memory, fields, views)
+                result = self._estimator.receive(server, arrays.give(vector), namespace)
+            vector[...] = arrays.take("the return value", result, vector)
+            _write(arrays, memory, fields, views)
         except Exception as error:
             self._raise_unless_diverged("direction" if job is None else "receive", error, x, vector)
             vector[:] = np.nan
@@ -262,19 +277,19 @@ class HookRunner:
         self, x: np.ndarray, memory: Arrays, step: int, stepsize: float, out: np.ndarray, key: int
     ) -> None:
         """Write the result of `start_model` to `out`. Calls may repeat, so state is read-only."""
-        state = {name: np.broadcast_to(array, array.shape) for name, array in memory}
+        state = {name: self.arrays.protect(array) for name, array in memory}
         server, estimator = self._starting_server(), cast(Any, self._estimator)
         _set_fields(server, self._make_server(x, step, stepsize, (key, step, 0)) | state)
         try:
-            out[...] = _as_array_like("the return value", estimator.start_model(server), out)
+            out[...] = self.arrays.take("the return value", estimator.start_model(server), out)
         except Exception as error:
             self._raise_unless_diverged("start_model", error, x, None)
             out[:] = np.nan
 
     def _make_server(self, x: np.ndarray, step: int, stepsize: float, stream: Stream) -> Fields:
         return {
-            "x": x.copy(), "step": step, "stepsize": stepsize, "n_workers": self._n_workers,
-            "shapes": self._shapes, "_stream": stream,
+            "x": self.arrays.give(x), "step": step, "stepsize": stepsize,
+            "n_workers": self._n_workers, "shapes": self._shapes, "_stream": stream,
         }  # fmt: skip
 
     def _check_shared_state(self) -> None:
@@ -295,7 +310,7 @@ class HookRunner:
         """
         kinds = "worker_state" if hook == "compute" else "server_state or sent"
         reason = describe_error(error, locate=False).rstrip(". ")
-        if isinstance(error, _Mistake):
+        if isinstance(error, Mistake):
             reason = str(error)
         elif hook == "start_model" and reason.endswith("is read-only"):
             reason += "; change the state in receive or direction"
@@ -314,12 +329,12 @@ class HookRunner:
 def _overflows(vector: np.ndarray) -> bool:
     """Return True if the squared norm of `vector` is not finite."""
     with np.errstate(all="ignore"):
-        return not np.isfinite(vector @ vector)
+        return not np.isfinite(float(vector @ vector))
 
 
 def _describe_line(error: Exception) -> str:
     """Return the innermost line of the hook's file that led to `error`, or "" if there is none."""
-    frames = [f for f in traceback.extract_tb(error.__traceback__) if f.filename != __file__]
+    frames = [f for f in traceback.extract_tb(error.__traceback__) if f.filename not in _OWN_FILES]
     if not frames:
         return ""
     frame = [frame for frame in frames if frame.filename == frames[0].filename][-1]
@@ -331,7 +346,7 @@ def split_state(layout: Layout, memory: np.ndarray) -> Arrays:
     return [(name, memory[span].reshape(shape)) for name, span, shape in layout.arrays]
 
 
-def _read(memory: Arrays, fields: Fields) -> Fields:
+def _read(arrays: HookArrays, memory: Arrays, fields: Fields) -> Fields:
     """Add the arrays in `memory` to `fields`, and return those that are views instead of copies.
 
     These are the arrays with several axes. Copying a table with one row per worker for every
@@ -339,36 +354,20 @@ def _read(memory: Arrays, fields: Fields) -> Fields:
     """
     views = {}
     for name, array in memory:
-        if array.ndim > 1:
-            fields[name] = views[name] = array[...]  # a hook may change the view's shape or flags
+        if array.ndim > 1 and arrays.shares(array):  # a hook may change the view's shape or flags
+            fields[name] = views[name] = arrays.view(array[...])
         else:
-            fields[name] = array.copy()
+            fields[name] = arrays.give(array)
     return views
 
 
-def _write(memory: Arrays, fields: Fields, views: Fields) -> None:
+def _write(arrays: HookArrays, memory: Arrays, fields: Fields, views: Fields) -> None:
     """Store the arrays of `fields` in `memory`. `views` is the result of `_read`."""
     tables = []  # stored last, because other new values may be views of the old tables
     for name, array in memory:
         if name not in views:
-            array[...] = _as_array_like(name, fields[name], array)
+            array[...] = arrays.take(name, fields[name], array)
         elif fields[name] is not views[name]:
-            tables.append((array, _as_array_like(name, fields[name], array).copy()))
+            tables.append((array, arrays.clone(arrays.take(name, fields[name], array))))
     for array, values in tables:
         array[...] = values
-
-
-def _as_array_like(name: str, value: object, like: np.ndarray) -> np.ndarray:
-    """Return `value` in the dtype of `like`, if it has real elements and the same shape."""
-    shape = like.shape
-    if type(value) is ndarray and value.dtype is like.dtype and value.shape == shape:
-        return value
-    try:
-        array = np.asarray(value)
-    except ValueError:  # ragged rows
-        array = np.asarray(None)
-    if array.dtype.kind not in "fiub":
-        raise _Mistake(f"{name} must be a real array of shape {shape}, got {short_repr(value)}")
-    if array.shape != shape:
-        raise _Mistake(f"{name} must have shape {shape}, got {array.shape}")
-    return array.astype(like.dtype, copy=False)

@@ -56,6 +56,7 @@ class MVR(Estimator, HasDefaults):
     name: ClassVar[str] = "mvr"
     reference: ClassVar[str] = "STORM, arXiv 1905.10018"
     default_method = "rennala"
+    _uses_only_operators = True
     n = 2
     sent = ("previous",)
     server_state = ("g",)

@@ -83,6 +83,7 @@ class Scaffold(LocalOptions, SummedState, HasDefaults):
     name: ClassVar[str] = "scaffold"
     reference: ClassVar[str] = "SCAFFOLD, arXiv 1910.06378"
     default_method = "sync"
+    _uses_only_operators = True
     pseudo_gradient = True
     sent = ("c",)
     worker_state = ("c_i",)

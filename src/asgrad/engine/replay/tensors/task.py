@@ -1,0 +1,188 @@
+"""The `ReplayTask` of `torch_steps`, whose model-sized buffers are tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass, field, fields
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+
+from asgrad.engine.replay.batching import LaneResults, ReplayTask
+from asgrad.engine.replay.buffers import ReplayBuffers, allocate_buffers
+from asgrad.engine.replay.loop import EVALUATION, PAUSE, STEP, ReplayCalls, replay_loop
+from asgrad.engine.replay.plan import Plan
+from asgrad.engine.replay.tensors.calls import RULES, make_tensor_calls
+from asgrad.engine.replay.tensors.jobs import Jobs
+from asgrad.engine.replay.torch_support import estimate_torch_bytes
+from asgrad.errors import AsgradError
+from asgrad.methods.parts.work import Estimator
+from asgrad.methods.parts.work.base import N_KEPT
+from asgrad.methods.parts.work.estimator import takes_tensors
+from asgrad.methods.parts.work.local_options import keeps_moments
+from asgrad.methods.recipes.kernel_validation import ModelLayout
+from asgrad.methods.recipes.lane_validation import check_part_lanes
+from asgrad.problems.torch.flat_module import as_array
+from asgrad.problems.torch.model_pool import ModelPool, borrow_models
+from asgrad.problems.torch.reproducibility import reproducible_settings
+from asgrad.problems.torch.resident_model import is_out_of_memory
+
+_ON_DEVICE = (
+    *("models", "gradient", "direction", "version_sum", "table", "table_sum", "encoder_memory"),
+    *("download_residual", "download_base"),
+)
+
+
+@dataclass
+class TensorTask(ReplayTask):
+    """A replay on tensors. Each of its batches is a single lane, and runs on a copy of the task."""
+
+    problem: Any
+    has_score: bool = field(kw_only=True)
+    """Whether evaluations call a user's `Score`, which needs the model as an array."""
+    _pool: ModelPool = field(init=False)
+    _buffers: ReplayBuffers = field(init=False)
+
+    @cached_property
+    def isolates_lanes(self) -> bool:
+        """Always True, after the checks of users' kernels."""
+        model = ModelLayout(self.problem.dim, self.problem.shapes, self.problem.n_workers)
+        for part in self.parts.stages:
+            check_part_lanes(part, model)
+        return True
+
+    def count_bytes(self, n_lanes: int) -> int:
+        """Return the main memory of one run."""
+        return estimate_torch_bytes(
+            self.problem, self.parts, self.dtype, self.n_slots, self.n_entries, self.average
+        )
+
+    def run_batch(self, seed: int, first: int, stepsizes: np.ndarray) -> LaneResults:
+        """Replay the only one of `stepsizes`; `first` is its column in the result."""
+        run = copy(self)
+        try:
+            with (
+                reproducible_settings(self.problem.device),
+                borrow_models(self.problem, self.dtype) as run._pool,
+            ):
+                results = ReplayTask.run_batch(run, seed, first, stepsizes)
+                del run._buffers  # the checks of the module need memory
+                return results
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+        finally:
+            del run
+        # Raised here, so that no traceback keeps the tensors of the run alive.
+        raise AsgradError(
+            f"replay: the device {self.problem.device} ran out of memory; free some and resume, or "
+            "use fewer threads or workers, a smaller batch or evaluation_batch, or "
+            "torch_steps=False."
+        )
+
+    def allocate(self, stepsizes: np.ndarray) -> ReplayBuffers:
+        """Allocate the buffers. Those that only a kernel on the host uses stay there."""
+        parts, device, dtype = self.parts, self.problem.device, getattr(torch, self.dtype)
+        buffers = allocate_buffers(
+            self.problem, parts, stepsizes, self.dtype, self.n_slots, self.n_entries,
+            local=self.params.local_drift != 0, rule=self.params.stepsize,
+        )  # fmt: skip
+        n_workers, n_blocks, *shape = buffers.encoder_memory.shape
+        if keeps_moments(parts.work):  # `Jobs` has them
+            memory = np.zeros((n_workers, n_blocks - N_KEPT, *shape), self.dtype)
+            buffers = buffers._replace(encoder_memory=memory)
+        has_tensor_hooks = isinstance(parts.work, Estimator) and takes_tensors(parts.work)
+        is_on_device = dict.fromkeys(_ON_DEVICE, True) | {
+            "optimizer_memory": type(parts.optimizer).kernel in RULES,
+            "correction_memory": parts.correction and type(parts.correction).kernel in RULES,
+            "local": self.params.local_drift,
+            "estimator_memory": has_tensor_hooks,
+            "sent": has_tensor_hooks or self.params.starts,
+        }
+
+        def as_tensor(zeros: np.ndarray) -> torch.Tensor:
+            if device.type == "cpu":  # the array takes memory only once it is written
+                return torch.from_numpy(zeros)
+            return torch.zeros(zeros.shape, dtype=dtype, device=device)
+
+        names = filter(is_on_device.get, is_on_device)
+        buffers = buffers._replace(**{name: as_tensor(getattr(buffers, name)) for name in names})
+        x0: Any = self.model(buffers, 0)
+        x0[:, 0].copy_(torch.from_numpy(np.require(self.x0, self.dtype, "CW")))
+        self._buffers = buffers._replace(average=_start_average(x0)) if self.average else buffers
+        return self._buffers
+
+    def get_loop(self, key: int) -> tuple[Callable, ReplayCalls]:
+        """Return the loop and its calls for the gradient stream `key`, after `allocate`."""
+        return _run_until_evaluation, make_tensor_calls(
+            self, Jobs(self, self._pool.first, key), key
+        )
+
+    def with_snapshots(self, buffers: ReplayBuffers, n_requested: int) -> ReplayBuffers:
+        """Queue models in `direction`, which is free because the loop pauses for each of them."""
+        return buffers._replace(snapshots=buffers.direction)
+
+    def keep_lanes(self, buffers: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
+        """Return the buffers unchanged; the run ends with its only lane."""
+        return buffers
+
+    def evaluate(
+        self, kernel: Callable, buffers: ReplayBuffers, n_queued: int, n_requested: int
+    ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Evaluate the queued model. Only a score or a probe copies it to the host."""
+        x, values, gradient = buffers.snapshots, np.full((1, 4, 1), np.nan), np.zeros((0, 1))
+        if self.probe or self.has_score:
+            x = self.to_host(x).copy()
+            gradient = np.full_like(x, np.nan)
+        kernel(*self.packed, x, values[0], gradient, None, None)
+        return values, x[None], gradient[None]
+
+    def to_host(self, models: Any) -> np.ndarray:
+        """Return `models` as an array, which on a CPU shares their memory."""
+        return models if isinstance(models, np.ndarray) else as_array(models)
+
+
+def make_tensor_task(task: ReplayTask, has_score: bool) -> TensorTask:
+    """Return the form of `task` that runs on tensors."""
+    arguments = {item.name: getattr(task, item.name) for item in fields(task) if item.init}
+    params = task.params
+    arguments["params"] = params._replace(
+        work=np.zeros(1),  # `Jobs` takes the local steps
+        feedback=min(params.feedback, 1),  # no rule lists the coordinates that it keeps
+        decayed=_merge_ranges(params.decayed),
+        flushes_optimizer=False,
+        flushes_encoder=False,
+    )
+    return TensorTask(**arguments, has_score=has_score)
+
+
+def _run_until_evaluation(
+    calls: ReplayCalls, data: Any, key: int, plan: Plan, params: Any, buffers: ReplayBuffers,
+    cursor: np.ndarray,
+) -> None:  # fmt: skip
+    """Run `replay_loop`, but pause as soon as it has queued a model."""
+    distances = plan.evaluated[cursor[EVALUATION] :] - cursor[STEP]
+    cursor[PAUSE] = distances[:1].min(initial=max(cursor[PAUSE], 1))
+    replay_loop(calls, data, key, plan, params, buffers, cursor)
+
+
+def _merge_ranges(ranges: np.ndarray) -> np.ndarray:
+    """Join adjacent rows of `get_decayed_ranges`, each of which costs a call to the device."""
+    merged: list[list[int]] = []
+    for begin, end, optional in ranges.tolist():
+        if merged and merged[-1][1:] == [begin, 0] and not optional:
+            merged[-1][1] = end
+        else:
+            merged.append([begin, end, optional])
+    return np.array(merged, np.int64).reshape(-1, 3)
+
+
+def _start_average(x: torch.Tensor) -> torch.Tensor:
+    """Return a copy of `x`, in float64 if its device has that type; see `averaging`."""
+    with suppress(TypeError):
+        return x.to(torch.float64, copy=True)
+    return x.clone()
