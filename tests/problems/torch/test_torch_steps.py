@@ -8,6 +8,7 @@ import threading
 import warnings
 import weakref
 from contextlib import suppress
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from torch import nn  # noqa: E402
 
 import asgrad as ag  # noqa: E402
 from asgrad.engine.replay import Interrupted  # noqa: E402
+from asgrad.engine.replay.tensors.calls import RULES  # noqa: E402
 from asgrad.engine.replay.tensors.task import TensorTask  # noqa: E402
 from asgrad.errors import AsgradError, AsgradWarning  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
@@ -235,6 +237,29 @@ def test_stored_comparison_keeps_the_option(tmp_path, error_line):
     assert resumed.evaluate(problem, score) == first.evaluate(problem, score)
     with pytest.warns(AsgradWarning, match="recorded with torch_steps=True"):
         ag.replay(resumed.trace(*next(iter(resumed.results))), build(False), 0.1)
+
+
+def test_comparison_that_an_earlier_release_stepped_on_the_host(tmp_path, monkeypatch):
+    """Release 0.17.0 had no tensor rule for top-k, which amplifies differences in rounding."""
+    problem, recipe = build(), ["pure+top-k:0.1,feedback=true+adam"]
+    options = COMPARED | {"stepsizes": [0.1], "steps": 200, "out": tmp_path / "run"}
+    with monkeypatch.context() as patch:
+        patch.setattr(import_module("asgrad.engine.replay.replay"), "takes_torch_steps", never)
+        first = ag.compare(problem, "sqrt", recipe, **options | {"seeds": 1})
+    monkeypatch.setitem(RULES, ag.encoders.TopK.kernel, lambda _, g, *others: None)
+    resumed = ag.compare(problem, "sqrt", recipe, resume=True, **options)
+    assert resumed.cells[0].loss == first.cells[0].loss
+    score = ag.Score(lambda _, x: x.sum(), response="model", greater_is_better=False)
+    stored = ag.Comparison.load(tmp_path / "run")
+    with pytest.raises(AsgradError, match="cannot be restored"):
+        stored.evaluate(problem, score)
+    monkeypatch.setattr("asgrad._base.migrations.corrections.predates", lambda _, r: r == (0, 18))
+    with pytest.warns(AsgradWarning, match="rounded differently in their release"):
+        assert np.isfinite(*stored.evaluate(problem, score).values()).all()
+
+
+def never(*_):
+    return False
 
 
 def test_full_device_gives_one_error_and_the_comparison_resumes(tmp_path, monkeypatch, error_line):

@@ -43,6 +43,11 @@ def predates(version: object, release: tuple[int, int]) -> bool:
     return () < tuple(map(int, re.findall(r"\d+", str(version))[:2])) < release
 
 
+def had_other_torch_steps(version: object) -> bool:
+    """Return True if `torch_steps` rounded differently in the release `version`."""
+    return predates(version, (0, 18))
+
+
 def estimate_first_release(version: str | None, settings: Mapping[str, Any]) -> str:
     """Return the release that began a run with `settings`, which `version` wrote last.
 

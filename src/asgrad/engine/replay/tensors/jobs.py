@@ -105,7 +105,8 @@ class Jobs:
         y, start, weight_decay = model.pieces, model.split(x), float(work.adam[3])
         moments = self._moments.get(worker)
         if moments is None:
-            moments = _Moments(*(model.split(torch.zeros_like(out)) for _ in range(2)))
+            first, second = (model.split(torch.zeros_like(out)) for _ in range(2))
+            moments = _Moments(first, second)
         if keeps_moments(work):
             self._moments[worker] = moments
         moved, rate = (y, eta) if eta else (model.split(out.zero_()), -1.0)

@@ -112,7 +112,7 @@ class TensorTask(ReplayTask):
         names = filter(is_on_device.get, is_on_device)
         buffers = buffers._replace(**{name: as_tensor(getattr(buffers, name)) for name in names})
         x0: Any = self.model(buffers, 0)
-        x0[:, 0].copy_(torch.from_numpy(np.require(self.x0, self.dtype, "CW")))
+        x0[:, 0].copy_(torch.from_numpy(np.require(self.x0, self.dtype, ["C", "W"])))
         self._buffers = buffers._replace(average=_start_average(x0)) if self.average else buffers
         return self._buffers
 

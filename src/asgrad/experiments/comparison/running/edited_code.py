@@ -168,14 +168,15 @@ def _has_changed(
     metrics = [name for name in METRICS if np.isfinite(getattr(stored, name)[0, lane])]
     expected = np.array([getattr(stored, name)[:, lane] for name in metrics], ndmin=2)
 
-    def compute(factor: float) -> np.ndarray:
+    def compute(factor: float, on_host: bool = False) -> np.ndarray:
+        prepared = prepare(trace, problem, steps.tolist())
         result = replay(
             trace,
             problem,
             factor * stored.stepsizes[lane],
             seeds=int(stored.seeds[lane]),
             recipe=recipe,
-            prepared=replace(prepare(trace, problem, steps.tolist()), _stops_early=True),
+            prepared=replace(prepared, _stops_early=True, _ignores_torch_steps=on_host),
             force=True,
             **options,
         )
@@ -193,6 +194,9 @@ def _has_changed(
     fresh = compute(1)
     error = _measure_gap(fresh, expected)
     if (error <= tolerance).all():
+        return False
+    # Encoders amplify rounding, and the stored run may have taken its steps on the host.
+    if problem._has_torch_steps and (_measure_gap(compute(1, True), expected) <= tolerance).all():
         return False
     if (score and score._is_random) or (_measure_gap(fresh, compute(1)) > tolerance).any():
         hint = "take all randomness from rng"

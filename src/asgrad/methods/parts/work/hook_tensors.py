@@ -50,4 +50,8 @@ class HookTensors(HookArrays):
         array = check_array(name, value, tuple(like.shape))
         if not array.ndim:  # an upload would wait for the device
             return torch.full_like(like, array.item())
-        return torch.from_numpy(np.require(array, requirements="CW")).to(like.dtype).to(like.device)
+        return (
+            torch.from_numpy(np.require(array, requirements=["C", "W"]))
+            .to(like.dtype)
+            .to(like.device)
+        )
