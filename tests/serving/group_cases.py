@@ -99,25 +99,6 @@ def case_rejected_update_clears_every_optimizer(rank, serve):
     result()
 
 
-def case_released_run_keeps_its_names(rank, serve):
-    result, (net, model) = serve(steps=1, **HALVING), make_line()
-    if rank == 0:  # the names that a release gave to a DDP model
-        old = torch.nn.ModuleDict({"module": torch.nn.Linear(1, 1, bias=False)})
-        torch.nn.init.zeros_(old.module.weight)
-        optimizer = torch.optim.SGD(old.parameters(), 1.0)
-        with ag.join(old, optimizer) as worker:
-            while not worker.done:
-                take_step(old.module, optimizer)
-    result()
-    result = serve(recipe=None, stepsize=0.5, steps=2, resume=True)
-    optimizer = torch.optim.SGD(net.parameters(), 1.0)
-    with ag.join(model, optimizer) as worker:
-        while not worker.done:
-            take_step(model, optimizer)
-    assert net.weight.item() == -2
-    assert rank or list(result().state_dict()) == ["module.weight"]
-
-
 def case_waiting_for_a_server_outlasts_the_group_timeout(rank, serve):
     group = dist.new_group()
     result, model = serve(steps=1, **HALVING), make_line(group=group)[1]

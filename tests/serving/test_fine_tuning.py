@@ -13,7 +13,6 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 import asgrad as ag
 from asgrad.serving.trainers.shared_order import share_order
-from asgrad.serving.worker.named_tensors import NamedTensors
 from asgrad.serving.worker.replica import Replica
 from asgrad.serving.worker.reseeding import reseed_own_seeds
 
@@ -65,16 +64,6 @@ def test_peft_workers_may_draw_different_heads(serve_loops):
 def test_frozen_head_that_is_used_must_be_equal():
     first, second = (Replica(make_lora(seed, task_type=None)) for seed in range(2))
     assert first.describe().frozen != second.describe().frozen
-    assert not second.adapt_to(first.describe())
-
-
-def test_peft_run_with_the_earlier_checksum_resumes(serve_loops, monkeypatch):
-    describe = NamedTensors.describe_frozen
-    with monkeypatch.context() as patch:
-        patch.setattr(NamedTensors, "describe_frozen", lambda self, _: describe(self, True))
-        first = serve_loops([partial(train, make_lora(0))], until_time=0.3)
-    resumed = serve_loops([partial(train, make_lora(0))], until_time=0.6, resume=True)
-    assert resumed.workers[0].steps > first.workers[0].steps
 
 
 def test_wrapper_does_not_pose_as_its_inner_model(caplog):

@@ -92,14 +92,14 @@ def test_parameter_outside_the_model_is_shared_and_saved(serve, threads):
     verify_served_run(run.folder)
 
 
-def test_run_without_the_outside_parameter_still_resumes(serve, caplog):
+def test_run_without_the_outside_parameter_resumes_only_without_it(serve, error_line):
     result = serve(steps=1)
     train_with_scale(1, is_in_optimizer=False)
     result()
     result = serve(steps=2, resume=True)
-    assert train_with_scale(1) == pytest.approx(1 - 0.9**3)
+    assert "no trainable parameter 'optimizer:0'" in error_line(lambda: train_with_scale(1))
+    train_with_scale(1, is_in_optimizer=False)
     np.testing.assert_allclose(result().result.model, 1 - 0.9**6, rtol=1e-5)
-    assert caplog.text.count("neither shared nor saved") == 1
 
 
 def test_changing_frozen_copy_reaches_the_result_and_late_workers(serve):

@@ -301,17 +301,22 @@ def test_file_fits_a_wrapped_model_or_warns(serve, wrap, is_complete):
         ag.serving.load_weights(nn.Linear(1, 1), run.folder)
 
 
-def test_run_with_the_names_of_wrappers_resumes(serve, monkeypatch):
-    with monkeypatch.context() as patch:  # as release 0.2 named them
-        patch.setattr(ModuleNames.__init__, "__defaults__", ("module.",))
+def test_run_with_the_names_of_wrappers_gives_its_model(serve, monkeypatch):
+    def keep_wrappers(patch):  # as release 0.2 named them
+        patch.setattr(ModuleNames, "get_name", lambda self, path: f"module.{path}")
+
+    with monkeypatch.context() as patch:
+        keep_wrappers(patch)
         result = serve(EVERY_STEP, steps=1)
         count_batches(make_wrapped())
-    result()
+    ag.serving.load_weights(model := make_wrapped(), result().folder)
+    assert [*model.buffers()][-1] == 1
     result = serve(EVERY_STEP, steps=3, resume=True)
+    with pytest.raises(ag.AsgradError, match=r"has no .*'module\.norm.* start a new run from its"):
+        count_batches(make_wrapped())
+    keep_wrappers(monkeypatch)
     count_batches(make_wrapped())
     assert result().state_dict()["module.norm.module._orig_mod.num_batches_tracked"] == 3
-    ag.serving.load_weights(model := make_wrapped(), result().folder)
-    assert [*model.buffers()][-1] == 3
 
 
 def test_no_copy_both_leaves_the_device_and_converts(monkeypatch):

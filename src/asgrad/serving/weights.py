@@ -58,8 +58,7 @@ def load_weights(model: torch.nn.Module, run: str | Path) -> None:
     check_path("load_weights", "run", run)
     arrays = read_model(Path(run).expanduser())
     names = ModuleNames(model)
-    for naming in names.iter_namings():
-        keys = {naming.get_name(key): key for key in names.module.state_dict()}
+    for keys in names.iter_namings():
         if arrays.keys() <= keys.keys():
             state = {keys[name]: torch.from_numpy(array) for name, array in arrays.items()}
             names.module.load_state_dict(state, strict=False)

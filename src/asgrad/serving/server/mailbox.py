@@ -108,5 +108,5 @@ class EndedMailbox(Mailbox):
             return Rejection("the run has ended, and had another version of asgrad")
         if mismatch := describe_mismatch(self._architecture, hello.architecture):
             reason = f"the run has ended, and the model differs from the run's: {mismatch}"
-            return Rejection(reason, self._architecture)
+            return Rejection(reason)
         return self._final

@@ -210,7 +210,7 @@ class Membership:
         """Reject a worker that has not been admitted yet, and send it the reason."""
         member = self.by_connection.pop(connection_id, None)
         self.log(f"rejected {member.name if member else 'a worker'}: {sanitize_name(reason, 300)}")
-        self.endpoint.post(connection_id, messages.Rejection(reason, self.architecture))
+        self.endpoint.post(connection_id, messages.Rejection(reason))
 
     def find_timed_out(self) -> list[Member]:
         """Return the workers that have sent no message within their timeout."""
@@ -249,4 +249,8 @@ class Membership:
             return
         actual = member.architecture
         if mismatch := messages.describe_mismatch(self.architecture, actual, self.resized_buffers):
-            self.reject(member.connection_id, f"the model differs from the run's: {mismatch}")
+            self.reject(
+                member.connection_id,
+                f"the model differs from the run's: {mismatch}. Build the run's model, or start a "
+                "new run from its weights, which ag.serving.load_weights loads",
+            )

@@ -232,10 +232,7 @@ class JobExchange:
         """Process one message from the server."""
         replica = self._state.replica
         if isinstance(message, messages.Rejection):
-            if not (message.architecture and replica.adapt_to(message.architecture)):
-                raise RejectedError(f"join: {message.reason}.")
-            self._architecture = replica.describe()
-            raise Disconnected
+            raise RejectedError(f"join: {message.reason}.")
         if isinstance(message, messages.Eviction):
             self._n_timeouts += 1
             raise Disconnected

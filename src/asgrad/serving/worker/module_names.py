@@ -19,8 +19,6 @@ class ModuleNames:
     ----------
     model : torch.nn.Module
         The user's model.
-    legacy_prefix : str, optional
-        Name the tensors as releases up to 0.2 did: with this prefix and the submodules' wrappers.
 
     Attributes
     ----------
@@ -28,9 +26,8 @@ class ModuleNames:
         The model without its outer wrappers.
     """
 
-    def __init__(self, model: torch.nn.Module, legacy_prefix: str | None = None):
+    def __init__(self, model: torch.nn.Module):
         self._model = model
-        self._legacy_prefix = legacy_prefix
         self._outer_path: list[str] = []
         while child := "module" if _is_parallel(model) else _find_compiled(model):
             self._outer_path.append(child)
@@ -39,12 +36,12 @@ class ModuleNames:
         self._parallel = {path for path, child in model.named_modules() if _is_parallel(child)}
         self._names: dict[str, str] = {}
 
-    def iter_namings(self) -> Iterator[ModuleNames]:
-        """Yield this naming, and then those that a run of an earlier release may have."""
-        yield self
+    def iter_namings(self) -> Iterator[dict[str, str]]:
+        """Yield the keys of `module` by the names that a file may have: plain, or with wrappers."""
+        keys = list(self.module.state_dict())
+        yield {self.get_name(key): key for key in keys}
         for start in range(len(self._outer_path) + 1):
-            prefix = "".join(f"{child}." for child in self._outer_path[start:])
-            yield ModuleNames(self._model, prefix)
+            yield {".".join([*self._outer_path[start:], key]): key for key in keys}
 
     def find_wrapped_paths(self) -> dict[str, str]:
         """Return the state dict's path of each submodule whose name omits a wrapper.
@@ -64,8 +61,6 @@ class ModuleNames:
 
     def get_name(self, path: str) -> str:
         """Return the name of the tensor that has the attribute path `path` in `module`."""
-        if self._legacy_prefix is not None:
-            return self._legacy_prefix + path
         if path not in self._names:
             parts = path.split(".")
             self._names[path] = ".".join(

@@ -73,17 +73,16 @@ class NamedTensors:
         parameters = self._names.get_parameters() if self.frozen_names else {}
         return {name: parameters[name] for name in self.frozen_names if name in parameters}
 
-    def describe_frozen(self, with_replaced: bool) -> tuple[int, str]:
+    def describe_frozen(self) -> tuple[int, str]:
         """Return the CRC-32 and the dtypes of the frozen parameters.
 
         PEFT replaces each of its `modules_to_save` by a trained copy. The unused original, which
-        is random for a new head, counts only `with_replaced`.
+        is random for a new head, does not count.
         """
         parts = (name.partition(".modules_to_save.") for name in self._names.get_parameters())
         replaced = tuple(f"{owner}.original_module." for owner, _, rest in parts if rest)
-        omitted = () if with_replaced else replaced
         checksum = 0
-        frozen = [p for name, p in self.get_frozen().items() if not name.startswith(omitted)]
+        frozen = [p for name, p in self.get_frozen().items() if not name.startswith(replaced)]
         for parameter in frozen:
             for chunk in parameter.detach().reshape(-1).split(CHUNK):
                 checksum = zlib.crc32(chunk.contiguous().view(torch.uint8).cpu().numpy(), checksum)

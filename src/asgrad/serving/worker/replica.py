@@ -73,13 +73,7 @@ class Replica:
                 f"join: model must be a torch.nn.Module, got {short_repr(module)}."
             )
         self.optimizers = list(optimizers)
-        self._checks_replaced = False
-        self._bind(ModuleNames(module))
-        self.named.warn_of_local_state()
-
-    def _bind(self, names: ModuleNames) -> None:
-        """Collect the tensors of the module and the optimizers under the given names."""
-        self.names = names
+        self.names = names = ModuleNames(module)
         self.module = module = names.module
         parameters = names.get_parameters()
         _check_parameters(module, parameters)
@@ -92,8 +86,13 @@ class Replica:
             raise AsgradError(
                 "join: model must have a parameter with requires_grad=True, got none."
             )
-        self._allocate()
+        self._parameters |= self._extra
+        is_double = any(p.dtype == torch.float64 for p in self._parameters.values())
+        size = sum(p.numel() for p in self._parameters.values())
+        self.x = np.empty(size, "float64" if is_double else "float32")
+        self._x_chunks = view_as_chunks(self.x, self._parameters.values())
         self.named = NamedTensors(names)
+        self.named.warn_of_local_state()
         self._y_sent = np.empty(0)
         self._sent_chunks: list[torch.Tensor] = []
         self._unchanged = self._x_chunks
@@ -103,55 +102,10 @@ class Replica:
         self._overwrite_check = OverwriteCheck()
         self._has_warned = False
 
-    def _allocate(self) -> None:
-        """Append the extra parameters to the module's, and allocate `x` for all of them."""
-        self._parameters |= self._extra
-        is_double = any(p.dtype == torch.float64 for p in self._parameters.values())
-        size = sum(p.numel() for p in self._parameters.values())
-        self.x = np.empty(size, "float64" if is_double else "float32")
-        self._x_chunks = view_as_chunks(self.x, self._parameters.values())
-
     @property
     def is_adaptive(self) -> bool:
         """Whether all optimizers normalize their steps as Adam does."""
         return are_adaptive(self.optimizers)
-
-    def adapt_to(self, run: Architecture) -> bool:
-        """Share what a `run` of an earlier release does; return True if that changes anything."""
-        return self._adopt_names(run) or self._drop_extra_parameters(run) or self._adopt_crc(run)
-
-    def _adopt_crc(self, run: Architecture) -> bool:
-        """Check the modules that PEFT has replaced if `run` does; return True if that is new."""
-        if self._checks_replaced or self.describe().frozen == run.frozen:
-            return False
-        self._checks_replaced = self.named.describe_frozen(with_replaced=True)[0] == run.frozen
-        return self._checks_replaced
-
-    def _adopt_names(self, run: Architecture) -> bool:
-        """Keep the prefixes of wrappers in the names if `run` does; return True if that is new."""
-        wanted = {n for n in run.trainable | run.buffers if not n.startswith(EXTRA_PREFIX)}
-        for names in self.names.iter_namings():
-            if wanted <= {*names.get_parameters(), *names.get_buffers()}:
-                is_new = names is not self.names
-                if is_new:
-                    self._bind(names)
-                return is_new
-        return False
-
-    def _drop_extra_parameters(self, run: Architecture) -> bool:
-        """Stop sharing the parameters outside the module if `run` has none; return True if so."""
-        if not self._extra or any(name.startswith(EXTRA_PREFIX) for name in run.trainable):
-            return False
-        self._parameters = {n: p for n, p in self._parameters.items() if n not in self._extra}
-        self._extra = {}
-        self._has_warned = True
-        self._allocate()
-        self._unchanged = self._x_chunks
-        _LOG.warning(
-            "join: the run does not have the optimizer's parameters that are not in the model, "
-            "so they are neither shared nor saved"
-        )
-        return True
 
     def reset_optimizers(self) -> None:
         """Reset the optimizers' state, which may contain NaN or infinity."""
@@ -160,7 +114,7 @@ class Replica:
 
     def describe(self) -> Architecture:
         """Return the shapes, dtype and frozen-weight checksum that all workers must share."""
-        checksum, dtypes = self.named.describe_frozen(self._checks_replaced)
+        checksum, dtypes = self.named.describe_frozen()
         trainable = {name: tuple(p.shape) for name, p in self._parameters.items()}
         buffers = {name: tuple(b.shape) for name, b in self.named.get_buffers().items()}
         return Architecture(trainable, buffers, checksum, self.x.dtype.name, dtypes)

@@ -87,7 +87,7 @@ class ClusterConnection:
         """
         self._has_joined |= any(endpoint.was_admitted for endpoint in self._endpoints)
         mailbox, run_id = self._wait_for_server(name, timeout)
-        if self._has_joined and self._run_id not in ("", run_id):
+        if self._has_joined and self._run_id != run_id:
             raise AsgradError(
                 f"join: this worker's server has stopped, and the server now named {name!r} has "
                 "another run. Start the script again to join that run."
@@ -98,14 +98,12 @@ class ClusterConnection:
         return self._endpoints[-1]
 
     def _wait_for_server(self, name: str, timeout: float) -> tuple[ActorHandle, str]:
-        """Return the mailbox of the server `name` and its run's ID, which is "" before 0.2."""
+        """Return the mailbox of the server `name` and its run's ID."""
         start, is_announced = time.monotonic(), False
         while (waited := time.monotonic() - start) < timeout:
             try:
                 _check_connected(self.ray)
                 mailbox = self._find_mailbox(name)
-                if not hasattr(mailbox, "get_run_id"):
-                    return mailbox, ""
                 with suppress(self.ray.exceptions.RayError):  # its server has just stopped
                     call = mailbox.get_run_id.remote()
                     return mailbox, self.ray.get(call, timeout=timeout - waited)
