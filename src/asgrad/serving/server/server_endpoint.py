@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import queue
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
 _POLL_SECONDS = 1.0
+_HEAD_SECONDS = 5.0
 _NAME_RELEASE_SECONDS = 15.0  # Ray frees the name of a killed server within a few seconds
 _MAX_INLINE_BYTES = 90_000  # Ray moves arguments over 100 kB to its object store
 _HANDOVER_SECONDS = 120.0  # for starting an actor that holds the final model
@@ -133,13 +135,23 @@ class ServerEndpoint:
         self._thread.join(THREAD_EXIT_SECONDS)
 
     def _listen(self) -> None:
-        """Move messages from the mailbox actor to the local inbox until the actor dies."""
+        """Move messages from the mailbox actor to the local inbox until it or Ray's head dies."""
+        next_check = time.monotonic() + _HEAD_SECONDS
         try:
             while self._ray.is_initialized():  # a call after a shutdown would start a new Ray
                 self._enqueue(self._ray.get(self._mailbox.receive.remote(_POLL_SECONDS)))
+                if time.monotonic() > next_check:
+                    self._check_head()
+                    next_check = time.monotonic() + _HEAD_SECONDS
             self._inbox.put(ConnectionError("Ray was shut down"))
         except Exception as error:  # Ray raises its own exception types
             self._inbox.put(error)
+
+    def _check_head(self) -> None:
+        """Raise if Ray's head has died. The mailbox answers until Ray kills this process too."""
+        host, _, port = self._ray.get_runtime_context().gcs_address.rpartition(":")
+        with suppress(TimeoutError):  # it may only be busy
+            socket.create_connection((host.strip("[]"), int(port)), _POLL_SECONDS).close()
 
     def _enqueue(self, batch: list[tuple[str, object]]) -> None:
         """Timestamp received messages and add them to the inbox."""
