@@ -462,8 +462,9 @@ def test_a_worker_that_cannot_correct_selects_equal_weights(serve, kind, reason)
     assert verify_served_run(run.folder)[-1] == run.trace.n_steps
 
 
+@pytest.mark.filterwarnings("ignore:.*without the data of")
 @pytest.mark.parametrize("event", ["failure", "nan", "end"])
-def test_corrections_are_reset_unless_a_loop_ends(serve, event):
+def test_corrections_outlast_another_workers_end(serve, event):
     class Leaving(Loop):
         def __call__(self):
             start = time.monotonic()
@@ -487,8 +488,7 @@ def test_corrections_are_reset_unless_a_loop_ends(serve, event):
     loops = [Watching(0), Leaving(1)]
     serve(loops, 4.9)
     sizes = loops[0].sizes
-    assert sizes[75] > 0.1
-    assert (min(sizes[75:]) == 0) == (event != "end")
+    assert min(sizes[75:]) > sizes[75] / 2 > 0.05
 
 
 @pytest.mark.parametrize("own_data", [None, True])

@@ -5,14 +5,13 @@ import random
 import time
 from dataclasses import asdict
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
 import asgrad as ag
 from asgrad._base.migrations.checkpoints import _complete_served_state
 from asgrad.methods import TimedRounds
-from asgrad.serving.server.membership import Membership
+from asgrad.serving.server.membership import Member, Membership
 from asgrad.serving.server.run_folder import WorkerStatistics
 from asgrad.serving.server.stragglers import Stragglers
 
@@ -31,7 +30,7 @@ class Run:
             self.join(slot)
 
     def join(self, slot, name="", rank=-1):
-        self.members.by_slot[slot] = SimpleNamespace(slot=slot, name=name, rank=rank)
+        self.members.by_slot[slot] = Member("", name, None, 1.0, slot, rank=rank)
         self.stragglers.record_admission(self.members.by_slot[slot])
 
     def end(self, slot, is_lost=False):
@@ -48,12 +47,16 @@ class Run:
             state = _complete_served_state(stored)["stragglers"]
         self.stragglers.restore(state)
 
+    def count(self, slot, n_steps):
+        self.members.by_slot[slot].record_update()
+        self.stragglers.count(self.members.by_slot[slot], n_steps)
+
     def train(self, slot, n_steps):
         """Return the factor of each step."""
         factors = []
         for _ in range(n_steps):
             factors.append(self.stragglers.get_factor())
-            self.stragglers.count(self.members.by_slot[slot], 1)
+            self.count(slot, 1)
             self.members.statistics[slot].steps += 1
         return factors
 
@@ -117,6 +120,16 @@ def test_majority_trains_on():
     assert set(run.train(1, 1000)) == {0.75}
 
 
+@pytest.mark.parametrize(("rank", "absent"), [(-1, {2: False}), (1, {1: False}), (2, {1: True})])
+def test_worker_with_another_rank_replaces_nobody(rank, absent):
+    run = Run()
+    run.train(0, 1)
+    run.train(1, 1)
+    run.end(1, is_lost=True)
+    run.join(1 if rank == 1 else 2, rank=rank)
+    assert run.stragglers.find_absent() == absent  # a replacement is absent until its first update
+
+
 def test_other_recipes_are_not_scaled():
     assert set(Run(weights="samples").race(400).train(1, 300)) == {1}
 
@@ -148,7 +161,7 @@ def simulate(seed, restart=None):
         for _ in range(2):
             length = events.randrange(1, 60)
             for present, slot in slots.items():
-                run.stragglers.count(run.members.by_slot[slot], length * (1 + present % 3))
+                run.count(slot, length * (1 + present % 3))
                 factors.append(run.stragglers.get_factor())
             order = restarts.sample(sorted(slots), len(slots))
             if restart == "server":

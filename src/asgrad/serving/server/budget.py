@@ -9,6 +9,7 @@ from __future__ import annotations
 from asgrad.errors import AsgradError
 from asgrad.methods.base import AnyMethod
 from asgrad.serving.messages import RunStatus, Shortfall, StepBudget
+from asgrad.serving.server.absences import Absences
 from asgrad.serving.server.membership import Member, Membership
 from asgrad.serving.server.settings import ServeSettings
 from asgrad.serving.server.shortfalls import Shortfalls
@@ -34,6 +35,7 @@ class Budget:
         self._settings = settings
         self._members = members
         self.stragglers = Stragglers(method, members, settings.gradient_correction)
+        self.absences = Absences(members, self.stragglers, settings.same_data)
         self.shortfalls = Shortfalls(members)
         self._needs_samples = bool(settings.samples) or getattr(method, "weights", "") == "samples"
         self._n_new_steps = 0
@@ -123,6 +125,7 @@ class Budget:
         self._steps += steps
         self._samples += samples or steps
         self.stragglers.count(member, steps)
+        self.absences.count(steps)
         return samples
 
     def get_status(self, member: Member, step: int, now: float, seconds: float) -> RunStatus:
@@ -148,6 +151,12 @@ class Budget:
             return
         spent = self._get_progress(step, now - self.shortfalls.get_deserted_seconds())
         self.shortfalls.check_outcome(self._n_new_steps, spent if self._has_budget else None)
+
+    def check_data(self) -> bool:
+        """Return True, and record a shortfall, if the run has ended without some workers' data."""
+        if text := self.absences.describe_missing(self.shortfalls.is_stopped_on_purpose):
+            self.shortfalls.announce(Shortfall("missing data", text))
+        return bool(text)
 
     @property
     def _has_budget(self) -> bool:

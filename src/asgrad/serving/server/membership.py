@@ -6,6 +6,7 @@ worker can take the slot over when it leaves.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from asgrad.training.workers.base import Job
 LEFT = "left"
 """The state of a worker whose loop has ended normally."""
 _MAX_DOUBLINGS = 6
+_STALLED_PERIODS = 4
 _REPLACED_SECONDS = 3 * messages.HEARTBEAT_SECONDS
 
 
@@ -57,7 +59,24 @@ class Member:
     """The budget that the worker's script sets."""
     has_finished: bool = False
     """Whether the worker only waits for the final model."""
-    connected_at: float = field(default_factory=time.monotonic)
+    connected_at: float = field(default_factory=lambda: time.monotonic())
+    updated_at: float = field(default_factory=lambda: time.monotonic())
+    period: float = 0.0
+    """The seconds that the latest update took since the one before; 0 until there is one."""
+    due_at: float = math.inf
+    """When the worker counts as stalled. Heartbeats do not show that: they outlast a hung loop."""
+
+    def record_job(self, seconds: float) -> None:
+        """Expect an update for a job of `seconds`, which is 0 if the job counts steps."""
+        allowed = _STALLED_PERIODS * max(self.period, seconds) if self.period else self.timeout
+        self.due_at = min(self.due_at, time.monotonic() + allowed)
+
+    def record_update(self) -> None:
+        """Record that an update has arrived."""
+        now = time.monotonic()
+        self.period = max(now - self.updated_at, 1e-9)
+        self.updated_at = now
+        self.due_at = math.inf
 
 
 class Membership:
@@ -105,10 +124,13 @@ class Membership:
         """The worker that has trained longest or, if none trains, waited longest."""
         return next(chain(self.by_slot.values(), self.by_connection.values()), None)
 
-    def find_live_leader(self) -> Member | None:
-        """Return the leader or, if it has missed several heartbeats, the next in line."""
-        line = chain(self.by_slot.values(), self.by_connection.values())
-        live = (member for member in line if self._get_silent_seconds(member) <= _REPLACED_SECONDS)
+    def find_live_leader(self, ended_at: float) -> Member | None:
+        """Return the leader or, if it is silent or was stalled at `ended_at`, the next in line."""
+        live = (
+            member
+            for member in chain(self.by_slot.values(), self.by_connection.values())
+            if max(self._get_silent_seconds(member), ended_at - member.due_at) <= _REPLACED_SECONDS
+        )
         return next(live, self.leader)
 
     def register(self, connection_id: str, hello: Hello) -> None:
@@ -180,6 +202,7 @@ class Membership:
                 self.log(f"worker {member.slot} {state}{suffix}")
         member.slot = -1
         member.jobs = {}
+        member.due_at = math.inf
         if member.first_batch:
             self._announce_same_data(member.first_batch)
 

@@ -28,6 +28,14 @@ steps of the fastest. If it still has n > 10 steps, k is multiplied by 10 / n.
 
 A worker without h would decide alone where training settles. So if one cannot correct its
 gradients, all stop doing so, and their updates are scaled to the weights "workers" instead.
+
+While a worker is absent, the others' h go on representing its data, and do not leak. They represent
+it only near the current model, so s is multiplied by the fraction of the workers that are present.
+The weighted sum of h then grows with X, and pulls the model back like a proximal term.
+
+A new process has h = 0. So after a resume, and once all absent workers are replaced, every h starts
+again from zero. Until it has grown, the updates are scaled to the weights "workers", and fade out
+during an absence. That scaling decays at the rate of the leak. Without any h, it never ends.
 """
 
 from __future__ import annotations
@@ -40,6 +48,7 @@ import numpy as np
 from asgrad.errors import sanitize_name, warn
 from asgrad.serving.messages import Assignment, Correction, GradientSums, Update
 from asgrad.serving.round_table import LONG_ROUND
+from asgrad.serving.server.absences import Absences
 from asgrad.serving.server.membership import Member, Membership
 from asgrad.serving.server.settings import ServeSettings
 from asgrad.training.workers.base import Job
@@ -71,6 +80,8 @@ class _Record:
 
     total_at_load: float
     """The weighted steps in the model that it was sent last."""
+    complete_at_load: float
+    """Those of them that were taken while nobody was absent."""
     own_steps: float = 0.0
     model_steps: float = 0.0
     """Decaying sums of its own steps, and of the weighted steps in the models that it was sent."""
@@ -94,9 +105,12 @@ class OwnData:
         The workers, and their statistics, which a resumed run has restored already.
     settings : ServeSettings
         The outer learning rate, and when to correct.
+    absences : Absences
+        The workers whose data are missing.
     """
 
-    def __init__(self, members: Membership, settings: ServeSettings):
+    def __init__(self, members: Membership, settings: ServeSettings, absences: Absences):
+        self._absences = absences
         self._members = members
         self._settings = settings
         self._records: dict[int, _Record] = {}
@@ -104,6 +118,12 @@ class OwnData:
         """The updates that have not entered the model yet, with their steps."""
         self._total = 0.0
         """The weighted steps in the server's model."""
+        self._complete = 0.0
+        """Those of them that were taken while nobody was absent."""
+        self._has_lost_h = False
+        self._scaling = 0.0
+        """The part of the correction that h has not regained since it was reset."""
+        self._decay = 1.0
         self._gains: np.ndarray | None = None
         self._warning = ""
 
@@ -117,16 +137,21 @@ class OwnData:
 
     def record_admission(self, member: Member) -> None:
         """Record a new worker, which starts with h = 0."""
-        self._records[member.slot] = _Record(self._total)
+        self._records[member.slot] = _Record(self._total, self._complete)
 
-    def record_departure(self, member: Member, is_lost: bool) -> None:
-        """Forget a worker. If its loop has ended, the others' h go on representing its data."""
-        if self._records.pop(member.slot, None) and is_lost:
-            self.reset()
+    def record_departure(self, member: Member) -> None:
+        """Forget a worker. The others' h, if there are any, go on representing its data."""
+        record = self._records.pop(member.slot, None)
         self._gains = None
+        if record and record.report:
+            self._has_lost_h = True
+            if not self._get_reports():
+                self.reset()
 
     def reset(self) -> None:
-        """Let all workers set h to zero, because the sum of their h is no longer zero."""
+        """Let all workers set h to zero, and scale their updates until it has grown again."""
+        self._has_lost_h = False
+        self._scaling = float(self.is_active)
         for record in self._records.values():
             record.must_reset = True
 
@@ -134,6 +159,8 @@ class OwnData:
         """Record a valid update."""
         if not self.is_active:
             return
+        if self._has_lost_h and not self._absences.workers:
+            self.reset()
         record = self._records[member.slot]
         n_steps = update.steps + update.overlapped_steps
         seconds = update.seconds + update.overlapped_seconds
@@ -161,17 +188,22 @@ class OwnData:
             if job.delivered:
                 self._total += job.weight * n_steps
                 record.weight = job.weight
+                if not self._absences.workers:
+                    self._complete += job.weight * n_steps
+                    self._scaling *= math.exp(-_LEAK * self._decay * job.weight * n_steps)
         self._pending = [entry for entry in self._pending if not entry[1].delivered]
 
     def extend(self, member: Member, assignment: Assignment) -> Assignment:
         """Return a worker's `assignment` with the terms of the correction, or with its weight."""
-        if not self.is_active:
-            return assignment
         record = self._records[member.slot]
         status = assignment.status
-        if self._uses_weights():
-            share = status.share * self._get_factor(record)
-            return assignment._replace(status=status._replace(share=share))
+        self._decay = status.decay
+        is_corrected = self.is_active and not self._uses_weights()
+        if scaling := self._scaling if is_corrected else 1.0:
+            factor = self._get_factor(record) * self._absences.get_factor()
+            status = status._replace(share=status.share * (1 - scaling + scaling * factor))
+        if not is_corrected:
+            return assignment._replace(status=status)
         if len(times := self._get_step_times()) > 1:
             status = status._replace(max_stretch=LONG_ROUND * min(times))
         correction = self._make_correction(record, status.decay)
@@ -195,10 +227,12 @@ class OwnData:
         pace = record.own_steps / (stepsize * record.model_steps) if n_weighted else 0.0
         gains = None if record.must_reset else self._get_gains()
         record.must_reset = False
+        retention = math.exp(-_LEAK * decay * (self._complete - record.complete_at_load))
         record.total_at_load = self._total
+        record.complete_at_load = self._complete
         record.own_steps *= _PACE_DECAY
         record.model_steps *= _PACE_DECAY
-        return Correction(gains, pace, math.exp(-_LEAK * decay * n_weighted))
+        return Correction(gains, pace * (1 - self._absences.fraction), retention)
 
     def _get_factor(self, own: _Record) -> float:
         """Return the factor that turns the method's weight of a worker into that of "workers"."""

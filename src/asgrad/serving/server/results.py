@@ -98,7 +98,8 @@ class ServedRun:
         mean of the losses that workers logged for each server step.
     status : str
         Why the run stopped: "steps", "time", "budget" (samples or local steps), "workers finished",
-        "callback", "diverged", "interrupted" or "no workers" (after `idle_timeout`).
+        "callback", "diverged", "interrupted" or "no workers" (after `idle_timeout`). It is
+        "missing data" if the run ended without a worker whose data differ from the others'.
     workers : list of WorkerStatistics
         The totals of each worker index, summed over the workers that have held it.
     seconds : dict of str to float

@@ -168,6 +168,7 @@ class RunServer:
         self._latest_step = 0, 0
         """The server step at the latest tick, and the number of updates when it was first seen."""
         self._is_starved = False
+        self._misses_data = False
         self._only_finished_since = -1, 0.0
         """The server step at which only finished workers were left, and since when."""
         self.early_end = ""
@@ -248,7 +249,7 @@ class RunServer:
         problem = open_served_problem(folder, self._n_slots, options.evaluate)
         download, method = self._recipe.download, self._recipe.method
         budget = Budget(settings, method, members)
-        own_data = OwnData(members, settings)
+        own_data = OwnData(members, settings, budget.absences)
         self._writer.warnings = budget.shortfalls.texts
         momentum = getattr(self._recipe.optimizer, "momentum", 0.0)
         backend = ServedWorkers(
@@ -296,6 +297,8 @@ class RunServer:
             members.endpoint.on_error = None
             if result.status not in _STOPPED_EARLY and not self._writer.is_finished:
                 budget.check_outcome(result.trace.n_steps, result.trace.header.end_time)
+            if result.status not in (StopReason.INTERRUPTED, StopReason.DIVERGED):
+                self._misses_data = budget.check_data()
             try:
                 run = self._save(result, session, write_checkpoint)
             except Exception as error:
@@ -329,7 +332,9 @@ class RunServer:
         if self._writer.is_finished:
             return self._writer.read_result(result)
         status = str(result.status)
-        if result.status == StopReason.TOO_FEW_WORKERS or self._is_starved:
+        if self._misses_data:
+            status = str(StopReason.MISSING_DATA)
+        elif result.status == StopReason.TOO_FEW_WORKERS or self._is_starved:
             status = FINISHED
         elif result.status == StopReason.INTERRUPTED and self._stop.is_idle:
             status = NO_WORKERS

@@ -48,6 +48,7 @@ from asgrad.training.workers.base import (
 )
 
 _TICK_SECONDS = 1.0
+_SILENT_WAIT_SECONDS = 10.0
 _NO_PAYLOADS = messages.Shortfall(
     "payloads",
     "the run cannot be verified, because its updates exceeded --keep-payloads or could not be "
@@ -90,7 +91,7 @@ class ServedWorkers(Workers):
     final_model: FinalModel
     method: AnyMethod
     make_payload_writer: Callable[[bool], DeltaWriter | None]
-    """Returns the writer of the workers' updates, given whether the run is resumed."""
+    """Returns the writer of the workers' updates, given whether it has earlier ones."""
     may_join: Callable[[ServedSession], bool]
     """Returns True if a run that cannot continue with its present workers should wait."""
     on_tick: Callable[[ServedSession], None]
@@ -143,6 +144,7 @@ class ServedSession(Session):
         self.final_model = options.final_model
         self._final_leader = ""
         """The connection that was told with the final model that it leads."""
+        self._ended_at = math.inf
         self.loss = math.nan
         """The loss that a worker logged most recently."""
         state = cast("Mapping[str, Any]", context.saved_state or {})
@@ -152,11 +154,13 @@ class ServedSession(Session):
         """Names of the module buffers that workers change and the server therefore merges."""
         self._payloads = None
         if state.get("payloads", True):
-            self._payloads = options.make_payload_writer(context.resumed)
+            has_updates = any(worker["n_updates"] for worker in state.get("statistics", []))
+            self._payloads = options.make_payload_writer(has_updates)
         if context.resumed:
             self._restore(state)
             self._budget.restore(state["initial_steps"])
             self._budget.stragglers.restore(state["stragglers"])
+            self._own_data.reset()
             self.is_budget_spent = self._budget.is_spent
         else:
             self._admit()
@@ -187,6 +191,7 @@ class ServedSession(Session):
         member.delivered = None
         self.members.statistics[member.slot].state = "training"
         seconds = self._long_rounds.stretch(job.assign_time, job.seconds)
+        member.record_job(seconds)
         status = self._budget.get_status(member, self.n_steps, job.assign_time, seconds)
         assignment = self._make_assignment(member, job.read_step, x)._replace(
             row=job.row, draw=job.draw, steps=job.work, seconds=seconds, canceled=canceled,
@@ -257,6 +262,7 @@ class ServedSession(Session):
 
     def _announce_end(self) -> None:
         """Make the loops wait while the run is saved, because further steps would be discarded."""
+        self._ended_at = min(self._ended_at, time.monotonic())
         for member in self.members.by_slot.values():
             self._endpoint.post(member.connection_id, messages.RunStatus(is_ending=True))
 
@@ -275,7 +281,12 @@ class ServedSession(Session):
         members = self.members
         informed = set()
         began = time.monotonic()
+        announce_at = began + _SILENT_WAIT_SECONDS
         while members.by_connection or (copies and copies.n_running):
+            if time.monotonic() > announce_at:
+                announce_at = math.inf
+                names = ", ".join(member.name for member in members.by_connection.values())
+                members.log(f"training is over; waiting for {names or 'the scripts'} to finish")
             for connection_id, member in members.by_connection.items():
                 if connection_id not in informed:
                     informed.add(connection_id)
@@ -302,7 +313,9 @@ class ServedSession(Session):
         self, member: Member, step: int, x: np.ndarray
     ) -> messages.Assignment:
         """Return the message with the final model. Exactly one worker is told that it leads."""
-        is_leader = not self._final_leader and member is self.members.find_live_leader()
+        is_leader = not self._final_leader and member is self.members.find_live_leader(
+            self._ended_at
+        )
         if is_leader:
             self._final_leader = member.connection_id
         status = messages.RunStatus(self.clock(), 1.0, is_leader=is_leader)
@@ -364,7 +377,7 @@ class ServedSession(Session):
         slot, jobs = member.slot, [job for job in member.jobs.values() if _is_pending(job)]
         if slot >= 0:
             self._budget.stragglers.record_departure(member, is_lost=state != LEFT)
-        self._own_data.record_departure(member, is_lost=state != LEFT)
+        self._own_data.record_departure(member)
         if member.has_finished and slot >= 0:
             self.members.release(member, state)
         else:
@@ -422,12 +435,12 @@ class ServedSession(Session):
         job.finish_time = min(job.start_time + update.seconds, max(now, job.start_time))
         statistics = self.members.statistics[member.slot]
         statistics.state = "waiting"
+        member.record_update()
         unmap_object_store(self._model_bytes)
         delta = self._decode(update)
         if isinstance(delta, str):
             member.was_rejected = member.needs_buffers = True
             statistics.n_rejected += 1
-            self._own_data.reset()
             self.members.log(f"worker {member.slot}: update discarded: {delta}")
             return make_arrival(job, delta)
         assert update.payload is not None

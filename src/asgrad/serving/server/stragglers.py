@@ -19,11 +19,13 @@ steps were taken after the first loop had ended. A new worker replaces one whose
 
 So that restarts do not change f, a new worker continues the step counts of an absent one, and a
 lost worker still counts as remaining. The counts start again only after all loops have ended.
+`asgrad.serving.server.own_data` protects the data of lost workers.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Mapping
 from dataclasses import astuple, dataclass, replace
 from typing import Any, NamedTuple
@@ -34,7 +36,7 @@ from asgrad.serving.server.membership import Member, Membership
 
 _MAX_TAIL = 0.2  # fraction of all steps that stragglers may take without a warning
 _MINORITY = 0.6  # the share S below which updates may fade
-_FADING_STEPS = 3.0  # the sum of f over all fading steps
+FADING_STEPS = 3.0  # the sum of f over all fading steps
 _MIN_TESTED_STEPS = 160  # a shorter time together does not show whether the data differ
 _ANNOUNCED_STEPS = 10  # loops that run until the end of the run also end a few steps apart
 
@@ -77,17 +79,24 @@ class Stragglers:
 
     def __init__(self, method: AnyMethod, members: Membership, has_own_data: bool = False):
         self._members = members
-        self._scales = method.follows_speeds
+        self.scales = method.follows_speeds
         has_equal_weights = method.follows_speeds and not method.favors_fast_workers
         self._has_own_data = has_own_data or has_equal_weights
         self._present: dict[int, _Progress] = {}
         self._absent: list[_Progress] = []
         """The workers that have not been replaced, starting with the latest departure."""
+        self._new: dict[int, Member] = {}
+        """The present workers without a rank that have replaced nobody, by their index."""
         self._ended: list[_EndedLoop] = []
         self._n_tail_steps = 0
         """The steps that the others have taken since the first loop ended."""
         self._n_fading_steps = 0
         """n: the tail steps during which the updates faded out."""
+
+    @property
+    def data_differ(self) -> bool:
+        """Whether the workers' data are known to differ."""
+        return self._has_own_data or self._members.data_differ
 
     def state(self) -> dict[str, object]:
         """Return what a checkpoint must store."""
@@ -117,9 +126,13 @@ class Stragglers:
             return old.slot == member.rank, is_replaced, old.name == member.name
 
         new = _Progress(member.name, member.slot)
-        if old := max(self._absent, key=get_likeness, default=None):
+        has_rank = member.rank == member.slot
+        candidates = [old for old in self._absent if old.slot == member.rank or not has_rank]
+        if old := max(candidates, key=get_likeness, default=None):
             self._absent.remove(old)
             new = replace(new, steps=old.steps, total=old.total)
+        elif not has_rank:
+            self._new[member.slot] = member
         self._present[member.slot] = new
 
     def record_departure(self, member: Member, is_lost: bool) -> None:
@@ -127,6 +140,11 @@ class Stragglers:
         rates = {slot: p.steps / max(p.total, 1) for slot, p in self._present.items()}
         totals = sorted(p.total for p in self._present.values())
         progress = self._present.pop(member.slot)
+        self._new.pop(member.slot, None)
+        later = [slot for slot, new in self._new.items() if new.connected_at > member.updated_at]
+        if is_lost and progress.steps and later:  # it was restarted before its timeout
+            del self._new[later[0]]
+            return
         self._absent.insert(0, replace(progress, has_ended=not is_lost))
         if is_lost:
             return
@@ -138,6 +156,16 @@ class Stragglers:
             in_company = max(share * totals[-2], _MIN_TESTED_STEPS - 1)
             lead = min(progress.steps, in_company)
             self._ended.append(_EndedLoop(lead, 1 - share, len(self._present)))
+
+    def find_absent(self) -> dict[int, bool]:
+        """Return the indices of the absent workers that have trained, and whether each is lost."""
+        now = time.monotonic()
+        absent = {
+            slot: False
+            for slot, member in self._members.by_slot.items()
+            if self._present[slot].steps and (not member.period or now > member.due_at)
+        }
+        return absent | {old.slot: not old.has_ended for old in self._absent if old.steps}
 
     def count(self, member: Member, steps: int) -> None:
         """Count the steps of a worker's update."""
@@ -162,7 +190,7 @@ class Stragglers:
         """Return f, the factor of the next updates."""
         share = self._get_share()
         n_steps = self._n_fading_steps if self._must_fade() else 0
-        return share * math.exp(-share * n_steps / _FADING_STEPS)
+        return share * math.exp(-share * n_steps / FADING_STEPS)
 
     def warn_of_tail(self) -> None:
         """Warn if much of the training was done after the first loops had ended."""
@@ -182,19 +210,16 @@ class Stragglers:
     def _get_total(self) -> int:
         return sum(worker.steps for worker in self._members.statistics)
 
-    def _data_differ(self) -> bool:
-        return self._has_own_data or self._members.data_differ
-
     def _get_share(self) -> float:
         """Return S, the remaining workers' share of the steps before the other loops ended."""
-        if not (self._ended and self._scales):
+        if not (self._ended and self.scales):
             return 1.0
-        workers = () if self._data_differ() else (*self._present.values(), *self._absent)
+        workers = () if self.data_differ else (*self._present.values(), *self._absent)
         most = max((progress.steps for progress in workers if not progress.has_ended), default=0)
         return math.prod(loop.others for loop in self._ended if loop.lead > most)
 
     def _must_fade(self) -> bool:
         """Return True if S is small, and the data differ or are not known to agree."""
         return self._get_share() < _MINORITY and (
-            self._data_differ() or max(loop.lead for loop in self._ended) < _MIN_TESTED_STEPS
+            self.data_differ or max(loop.lead for loop in self._ended) < _MIN_TESTED_STEPS
         )

@@ -111,6 +111,8 @@ class GradientCorrection:
         """Load a model as `Replica.load` does, and change h by the assignment's terms."""
         terms = assignment.correction
         self.resize(len(self._replica.list_parameters()) if terms else 0)
+        if assignment.was_rejected:  # its change is not in the model, and may not be finite
+            self._factor = None
         on_decoded = self._begin_change(terms) if terms else None
         self._factor = None
         self._replica.load(assignment, wire_format, keep_progress, on_decoded)

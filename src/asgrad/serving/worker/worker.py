@@ -157,7 +157,8 @@ class Worker:
     def is_leader(self) -> bool:
         """Whether this is the one worker that should write files, such as checkpoints.
 
-        That is the worker that has been present longest. Another takes over when it leaves.
+        That is the worker that has been present longest. Another takes over when it leaves, or
+        if its loop hangs when the run ends.
         """
         return self._state.run.status.is_leader
 

@@ -1,0 +1,78 @@
+"""The workers whose data differ from the others', and that do not contribute at the moment.
+
+A worker that has trained is absent from its failure, its departure or a resume until it or its
+replacement sends an update. It is also absent while it is stalled; see `Member.due_at`.
+
+The run ends with missing data if it took its last steps without a lost worker, or the last 5% of
+its steps without one that had stalled or left. Loops that all end by themselves miss nothing.
+"""
+
+from __future__ import annotations
+
+import math
+
+from asgrad.serving.messages import MIN_SPENT_BUDGET
+from asgrad.serving.server.membership import Membership
+from asgrad.serving.server.stragglers import FADING_STEPS, Stragglers
+from asgrad.training.missing_workers import format_workers
+
+_ANNOUNCED_STEPS = 100  # pauses and restarts are common, and need no action
+
+
+class Absences:
+    """Counts the steps that a run takes without some of its data.
+
+    Parameters
+    ----------
+    members : Membership
+        The workers, and their statistics.
+    stragglers : Stragglers
+        Knows which workers have been replaced.
+    same_data : bool
+        Whether the user has declared the data to be equal. Nobody counts as absent then.
+
+    Attributes
+    ----------
+    workers : dict of int to bool
+        For the index of each worker that was absent at the latest update, whether it is lost.
+    """
+
+    def __init__(self, members: Membership, stragglers: Stragglers, same_data: bool):
+        self._members = members
+        self._stragglers = stragglers
+        self._same_data = same_data
+        self.workers: dict[int, bool] = {}
+        self._n_steps = 0
+        """The steps since the last time that nobody was absent."""
+
+    @property
+    def fraction(self) -> float:
+        """The absent workers' fraction of all workers."""
+        return len(self.workers) / max(len({*self.workers, *self._members.by_slot}), 1)
+
+    def count(self, steps: int) -> None:
+        """Count the steps of an update, and find the workers that are absent now."""
+        if self._stragglers.data_differ and not self._same_data:
+            self.workers = self._stragglers.find_absent()
+        if self.workers and self._n_steps < _ANNOUNCED_STEPS <= self._n_steps + steps:
+            self._members.log(
+                f"the data of {format_workers(sorted(self.workers))} are missing, so the model "
+                "may learn little until they return"
+            )
+        self._n_steps = self._n_steps + steps if self.workers else 0
+
+    def get_factor(self) -> float:
+        """Return the factor of the next updates, if no correction represents the absent data."""
+        return math.exp(-self._n_steps / FADING_STEPS) if self._stragglers.scales else 1.0
+
+    def describe_missing(self, is_stopped_on_purpose: bool) -> str:
+        """Describe the data without which the run has ended; "" if there are none."""
+        fraction = self._n_steps / max(sum(worker.steps for worker in self._members.statistics), 1)
+        is_cut_short = bool(self._members.by_slot) and not is_stopped_on_purpose
+        if not (any(self.workers.values()) or (is_cut_short and fraction > 1 - MIN_SPENT_BUDGET)):
+            return ""
+        return (
+            f"the run took the last {fraction:.0%} of its steps without the data of "
+            f"{format_workers(sorted(self.workers))}. Resume it with all workers and a larger "
+            "budget, or start a new run from its weights."
+        )

@@ -1,0 +1,146 @@
+"""Runs in which a worker fails, hangs, leaves or returns, with the real server in virtual time.
+
+The fast worker has the target 0, and the slow one the target 1. At rest, worker j counts with
+s_j / (s_j + 0.1) for its relative speed s_j, which gives `REST`. Without the correction, the model
+would settle at 0.2, and without the slow worker at 0.
+"""
+
+import math
+import time
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+import typer
+
+import asgrad as ag
+from asgrad.cli.serve import _exit_unless_successful
+from asgrad.serving.server.run_folder import verify_served_run
+from asgrad.serving.server.settings import DEFAULT_RECIPE
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
+
+SECONDS = (0.05, 0.2)
+REST = (0.25 / 0.35) / (1 / 1.1 + 0.25 / 0.35)  # 0.44
+EVENT, END = 10.0, 15.0
+long = partial(pytest.param, marks=pytest.mark.long)
+
+
+def loop(rank, event="", at=EVENT, delay=0.0, spread=1.0, leaders=None):
+    """Train after `delay` seconds, and suffer `event` when `at` seconds have passed."""
+    at += time.monotonic()
+    time.sleep(delay)
+    model = torch.nn.ParameterDict({"weight": torch.full((4,), 0.4)})
+    optimizer = torch.optim.SGD(model.parameters(), 0.06)
+    with suppress(OSError), ag.join(model, optimizer, samples_per_step=1, reseed=False) as worker:
+        while not worker.done:
+            time.sleep(SECONDS[rank])
+            model["weight"].grad = model["weight"].detach() - spread * rank
+            if event and time.monotonic() > at:
+                if event == "failure":
+                    raise OSError
+                if event == "departure":
+                    break
+                if event == "nan":
+                    model["weight"].grad.fill_(math.nan)
+                time.sleep({"hang": 10.0, "pause": 2.0}.get(event, 0.0))
+                event = ""
+            optimizer.step()
+    if leaders is not None and worker.is_leader:
+        leaders.append(rank)
+
+
+FAST, SLOW = partial(loop, 0), partial(loop, 1)
+
+
+@pytest.fixture
+def serve(virtual, tmp_path):
+    options = {"until_time": END, "own_data": True, "decay": 0.0}
+    return lambda *loops, **more: virtual.serve_threads(tmp_path / "run", loops, **options | more)
+
+
+def get_weight(run):
+    return run.state_dict()["weight"].mean().item()
+
+
+@pytest.mark.parametrize("event", ["failure", "hang", long("departure")])
+@pytest.mark.parametrize("rank", [long(0), 1])
+def test_model_keeps_the_data_of_an_absent_worker(serve, rank, event):
+    run = serve(partial(loop, 1 - rank), partial(loop, rank, event, delay=0.01))
+    assert get_weight(run) == pytest.approx(REST, abs=0.12)
+    assert run.status == "missing data"
+    assert ["without the data of worker 1" in text for text in run.warnings] == [True]
+    assert verify_served_run(run.folder)[-1] == run.trace.n_steps
+
+
+def test_updates_fade_if_no_correction_represents_the_absent_data(serve):
+    run = serve(FAST, partial(SLOW, "failure", 4.0), recipe=DEFAULT_RECIPE, until_time=8.0)
+    assert get_weight(run) == pytest.approx(0.5, abs=0.15)  # of the weights "workers"
+    assert run.status == "missing data"
+
+
+@pytest.mark.parametrize(("spread", "own_data"), [(0.0, None), long(1.0, False)])
+def test_run_on_equal_data_goes_on_at_full_speed(serve, spread, own_data):
+    slow = partial(SLOW, "failure", 1.0, spread=spread)
+    run = serve(FAST, slow, own_data=own_data, until_time=6.0)
+    assert get_weight(run) == pytest.approx(0, abs=0.01)  # 0.94 ** 100 is 0.002
+    assert (run.status, run.warnings) == ("time", [])
+
+
+@pytest.mark.parametrize("event", ["nan", long("pause"), long("failure")])
+def test_run_recovers(serve, event):
+    replacements = [partial(SLOW, delay=EVENT + 2)] if event == "failure" else []
+    run = serve(FAST, partial(SLOW, event), *replacements)
+    assert get_weight(run) == pytest.approx(REST, abs=0.07)
+    assert (run.status, run.warnings) == ("time", [])
+
+
+@pytest.mark.long
+def test_worker_may_be_replaced_before_it_is_lost(serve):
+    def die_slowly():
+        with suppress(OSError), ag.join(model := make_model(), reseed=False) as worker:
+            for _ in range(10):
+                time.sleep(0.2)
+                model["weight"].data += 0.01
+                worker.step()
+            time.sleep(3)
+            raise OSError
+
+    def make_model():
+        return torch.nn.ParameterDict({"weight": torch.full((4,), 0.4)})
+
+    run = serve(FAST, die_slowly, partial(SLOW, delay=3.0))
+    assert get_weight(run) == pytest.approx(REST, abs=0.07)
+    assert run.status == "time"
+
+
+@pytest.mark.parametrize(
+    ("delay", "status"), [(0.0, "time"), long(2.0, "time"), (math.inf, "missing data")]
+)
+def test_resume_does_not_favor_the_fast_worker(serve, delay, status):
+    serve(FAST, SLOW, until_time=EVENT)
+    others = [partial(SLOW, delay=delay)] if delay < math.inf else []
+    run = serve(FAST, *others, until_time=EVENT + 3, resume=True)
+    assert get_weight(run) == pytest.approx(REST, abs=0.12 if delay else 0.05)
+    assert run.status == status
+
+
+def test_command_fails_if_data_are_missing():
+    with pytest.raises(typer.Exit) as caught:
+        _exit_unless_successful(SimpleNamespace(status="missing data", n_failed=0), "serve", {})
+    assert caught.value.exit_code == 1
+
+
+def test_loops_that_end_by_themselves_miss_nothing(serve):
+    run = serve(partial(FAST, "departure", 1.0), partial(SLOW, "departure", 3.0), until_time=None)
+    assert run.status == "workers finished"
+
+
+@pytest.mark.parametrize(("event", "leader"), [("hang", 1), ("pause", 0)])
+def test_one_worker_that_reaches_the_end_leads(serve, event, leader):
+    leaders = []
+    loops = partial(FAST, event, 1.0, leaders=leaders), partial(SLOW, delay=0.1, leaders=leaders)
+    serve(*loops, own_data=False, until_time=5.0)
+    assert leaders == [leader]
