@@ -142,6 +142,15 @@ def test_deltas_over_size_limit_are_deleted(tmp_path, error_line):
     assert "contains no deltas" in error_line(lambda: DeltaReader(tmp_path / "d"))
 
 
+def test_resumed_writer_notices_that_the_deltas_were_deleted(tmp_path):
+    with pytest.warns(ag.errors.AsgradWarning, match="earlier deltas were deleted"):
+        writer = DeltaWriter(tmp_path / "d", 1e6, resumed=True)
+    writer.add(0, 3, np.zeros(3), np.zeros((3, 1)))
+    writer.close()
+    assert not writer.is_complete
+    assert not (tmp_path / "d").exists()
+
+
 def test_full_disk_is_not_blamed_on_the_size_limit(tmp_path, monkeypatch, error_line):
     def fail(path, arrays):
         raise OSError(28, "No space left on device")

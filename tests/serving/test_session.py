@@ -1,6 +1,7 @@
 """The server of a run, against mock workers that answer every message at once."""
 
 import pickle
+import shutil
 import time
 from collections import deque
 from types import SimpleNamespace
@@ -143,3 +144,18 @@ def test_batch_size_and_deleted_updates_are_reported_once(monkeypatch, tmp_path,
         (warning,) = run_server.run(None, "mock").warnings
     assert "cannot be verified" in warning
     assert capsys.readouterr().err.count("counts a batch size of 1;") == 1
+
+
+@pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+@pytest.mark.parametrize(("steps", "storage"), [(0, "stored"), (2, "not kept")])
+def test_resumed_run_notices_that_its_updates_were_deleted(monkeypatch, tmp_path, steps, storage):
+    """A server that exceeds keep_payloads, and is killed before its next checkpoint, does that."""
+    monkeypatch.setattr(server, "ServerEndpoint", TwoWorkers)
+    for resume in (False, True):
+        settings = {"stepsize": 1.0, "workers": 2, "steps": steps + resume}
+        options = server.UnsavedOptions()
+        with server.open_server(tmp_path / "run", "sync", settings, resume, options) as opened:
+            run = opened.run(None, "mock")
+        shutil.rmtree(run.folder / "deltas", ignore_errors=True)
+    assert run.trace.header.gradients == storage
+    assert any("cannot be verified" in text for text in run.warnings) == bool(steps)

@@ -27,6 +27,7 @@ from asgrad.errors import AsgradError, describe_error, sanitize_name, warn
 from asgrad.kernels.checksum import SMALLEST_CHECKSUM, compute_checksum
 
 _FILE_BYTES = 1 << 26  # approximate bytes per file
+_FIRST_FILE = "000000.safetensors"
 _WRITE_ERROR = "write-error.txt"  # replaces the deltas if writing them failed
 
 
@@ -116,7 +117,8 @@ class DeltaWriter:
     most_bytes : float
         Size limit. If it is exceeded all deltas are deleted, since a partial record is useless.
     resumed : bool
-        Whether to keep the files already in the folder. If False they are deleted.
+        Whether the run continues from a checkpoint that needs the files in the folder. If False
+        they are deleted.
     option : str
         The name under which the user sets the size limit, for the warning.
     """
@@ -130,6 +132,9 @@ class DeltaWriter:
         """Whether every delta received so far has been stored."""
         if not resumed:
             shutil.rmtree(folder, ignore_errors=True)
+        elif not (folder / _FIRST_FILE).exists():  # deleted after the checkpoint was written
+            self.is_complete = False
+            warn(f"{folder}: the earlier deltas were deleted, so the run cannot be replayed.")
         existing = _list_files(folder)
         self._bytes_left -= sum(path.stat().st_size for path in existing)
         self._n_files = int(existing[-1].stem) + 1 if existing else 0
@@ -200,6 +205,8 @@ class DeltaWriter:
     def _discard_all(self, reason: str) -> None:
         """Delete all recorded updates, stop recording, and warn with the `reason`."""
         self.is_complete = False
+        with suppress(OSError):  # first, because a resumed run takes it as proof of the others
+            (self.folder / _FIRST_FILE).unlink()
         shutil.rmtree(self.folder, ignore_errors=True)
         warn(
             f"{self.folder}: the deltas were deleted, because {reason}. The run continues, but "

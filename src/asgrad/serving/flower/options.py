@@ -196,4 +196,5 @@ class SuperNodes(Workers):
         """Return the writer of client updates, or None if disabled or earlier ones are missing."""
         if self.deltas is None or (context.resumed and not state.get("deltas")):
             return None
-        return DeltaWriter(Path(self.deltas), self.most_bytes, context.resumed)
+        has_updates = context.resumed and state.get("statistics", {}).get("n_mixed") != 0
+        return DeltaWriter(Path(self.deltas), self.most_bytes, has_updates)
