@@ -380,6 +380,18 @@ def test_noise_is_no_stall(tmp_path):
         assert run.outcomes()[0].miss == "too slow"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("heterogeneity", "misses"), [(0.0, ["too slow"]), (3.0, ["stalls", "gets worse"])]
+)
+def test_only_a_bias_is_a_stall_under_strong_noise(heterogeneity, misses):
+    """With equal data, `pure` is unbiased, and a small learning rate reaches any target."""
+    options = {"n_workers": 3, "noise": 1.0, "heterogeneity": heterogeneity, "seed": 5}
+    problem = ag.problems.Quadratic([0.5, 0.7, 1.0], **options)
+    run = ag.compare(problem, "linear", "pure", target=0.03, until_time=200, seeds=6, threads=1)
+    assert run.outcomes()[0].miss in misses
+
+
 def test_grid_of_adam_does_not_depend_on_the_scale_of_the_loss():
     options = {"until_time": 8, "evaluations": 8, "seeds": 1, "metric": "loss"}
     small, large = (compare(["sync+adam"], Scaled(s), "fixed", **options) for s in (1.0, 1e12))

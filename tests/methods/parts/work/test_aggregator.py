@@ -205,6 +205,7 @@ def test_unchanged_rule_ties_with_its_method(method):
     options = {"metric": "loss", "until_time": 20, "seeds": 2, "tune_momentum": False}
     run = ag.compare(make_problem(), "sqrt", [method, (method, Rescaling())], **options)
     assert {outcome.same_as for outcome in run.outcomes()} == {None, method}
+    assert len(run.rankings[0].unbeaten) == 2
 
 
 def test_default_steps_of_clients_reach_the_rule(tmp_path):
