@@ -81,7 +81,7 @@ def test_digits_accept_custom_test_set(make, error_line):
     assert shared.notes == ("449 of 1797 samples are held out at random for testing",)
     given = make(3, test=(images[:9] / 16, labels[:9].astype(float)), equal=True)
     np.testing.assert_array_equal(given._evaluation.test.source.targets.numpy(), labels[:9])
-    assert given._training.bounds.tolist() == [0, 596, 1192, 1788]  # without the test images
+    assert given._training.bounds.tolist() == [0, 599, 1198, 1797]  # a given test set removes none
     text = error_line(lambda: make(3, test=(images[:2] / 16, np.array([3.0, 10.0]))))
     assert text == f"{make.__name__}: test labels must be 0 to 9, got 10."
 
