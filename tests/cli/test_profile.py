@@ -120,7 +120,7 @@ def real_times(monkeypatch, tmp_path):
 def test_check_measures_the_step_and_advise_uses_it(real_times, monkeypatch):
     result = asgrad(*CHECK, "--json")
     record = json.loads(result.stdout)
-    assert record["times"].endswith("runs/profile,skip=1+server:step=0.25")
+    assert record["times"].endswith("runs/profile,skip=1+per-gradient+server:step=0.25")
     for name, speed in {"pure": 2 / 1.25, "sync": 1 / 1.25}.items():
         assert list(record["steps_per_second"][name].values()) == pytest.approx([speed] * 2, 0.01)
     assert "differ" not in result.stderr
@@ -130,7 +130,7 @@ def test_check_measures_the_step_and_advise_uses_it(real_times, monkeypatch):
 
     monkeypatch.setattr("asgrad.experiments.advise", advise)
     os.rename("runs/profile", "moved")
-    assert get_error("advise", "moved").endswith("moved,skip=1+server:step=0.25")
+    assert get_error("advise", "moved").endswith("moved,skip=1+per-gradient+server:step=0.25")
     assert get_error("advise", "moved", "--graph", "ring").endswith("moved,skip=1")
 
 

@@ -7,7 +7,6 @@ import pytest
 
 import asgrad as ag
 from asgrad.cli.default_budget import choose_budget
-from asgrad.errors import AsgradWarning
 from asgrad.times import measured_times
 
 
@@ -102,12 +101,27 @@ def test_waiting_for_neighbors_is_excluded(method):
     assert [set(durations) for durations in measured_times(trace)] == [{1.0}, {2.0}, {10.0}]
 
 
-def test_cancelled_jobs_warn_of_bias(tmp_path):
-    folder = ag.simulate("m-sync:m=2", "exponential:scale=1", n_workers=4, steps=50).save(
-        tmp_path / "a"
+@pytest.mark.parametrize(
+    ("method", "times"),
+    [
+        ("m-sync:m=2", "exponential:1"),
+        ("rennala:batch=4,stop_stale=true", "exponential:1"),
+        # Only the straggler loses jobs, which are far below 1% of all.
+        ("ringmaster:max_delay=300,stop_stale=true", "exponential:0.01/0.01/0.01/1"),
+    ],
+)
+def test_run_that_canceled_its_slow_jobs_is_rejected(method, times, tmp_path):
+    folder = ag.simulate(method, times, n_workers=4, steps=6000).save(tmp_path / "a")
+    problem = ag.problems.Tridiagonal(4, n_workers=4)
+    calls = (
+        lambda: ag.simulate("pure", folder, n_workers=4, steps=5),
+        lambda: ag.compare(problem, folder, ["pure"], steps=5),
+        lambda: ag.train(problem, "pure", 0.1, workers=ag.Virtual(str(folder)), steps=5),
+        lambda: ag.advise(folder),
     )
-    with pytest.warns(AsgradWarning, match=r"cancelled 100 of 200 jobs.*asgrad profile"):
-        ag.simulate("pure", folder, n_workers=4, steps=5)
+    for call in calls:
+        with pytest.raises(ag.AsgradError, match=r"canceled \d+ of \d+ jobs of .*asgrad profile"):
+            call()
 
 
 def test_worker_names_are_preserved(tmp_path):

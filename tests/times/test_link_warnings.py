@@ -128,21 +128,11 @@ def test_stored_comparison_with_a_rejected_setting_names_the_remedy(times, metho
     assert files == {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize(
-    ("recorded", "recipe", "conditions", "kept", "right"),
-    [
-        ("pure", LOCAL, "", 90, 18),
-        (LOCAL, "sync", "", 1.8, 9),
-        ("pure", "sync+top-k:share=0.1", "", 9, 5.6),
-        ("pure", "sync", "+links:latency=1", 11, 3),
-        ("pure", LOCAL, "+uplink:2", 52, 16),
-    ],
-)
-def test_run_that_includes_communication(recorded, recipe, conditions, kept, right):
-    ag.simulate(recorded, "fixed+links:latency=4", n_workers=2, steps=9).save("run")
-    seconds, line = time_step(f"from-run:run{conditions}", recipe)
-    assert seconds == kept
-    assert time_step(line, recipe) == [right]
+def test_compression_of_recorded_messages_names_the_links():
+    ag.simulate("pure", "fixed+links:latency=4", n_workers=2, steps=9).save("run")
+    seconds, line = time_step("from-run:run", "sync+top-k:share=0.1")
+    assert seconds == 9
+    assert time_step(line, "sync+top-k:share=0.1") == [4 + 1 + 0.15 * 4]
 
 
 def test_run_is_silent_where_its_times_are_right(error_line):

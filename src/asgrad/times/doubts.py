@@ -39,11 +39,22 @@ def check_times(caller: str, times: AnyTimes, owners: Sequence[str] = ()) -> Non
             for location, _, (begin, _) in part._read_cells():
                 _check_begin(f"Availability: {location}", begin)
         elif isinstance(part, Measured):
+            _check_cancellations(getattr(part, "times", part))  # a sweep may repeat it
             sides.append((f"the workers of {part.source}", part.names))
             for side in sides[:-1]:
                 _check_names(caller, *side, *sides[-1])
     if file := find_owner_outages(times, owners):
         _check_outage_numbers(file, [name_key(owner) for owner in owners])
+
+
+def _check_cancellations(run: Measured) -> None:
+    """Raise if the times are those of the jobs that were fast enough not to be canceled."""
+    run._cached_durations()
+    if text := vars(run).get("_cancellations"):
+        raise AsgradError(
+            f"FromRun: {text} in {run.source}, so the times of the slow jobs are unknown. Measure "
+            "with asgrad profile, or with a method that lets all jobs finish, such as pure."
+        )
 
 
 def _check_sizes(links: Links) -> None:

@@ -45,9 +45,16 @@ def measure_parts(trace: Trace, parts: Sequence[str]) -> list[np.ndarray]:
             COMPUTING: finish - start,
             UPLOADS: arrival - np.maximum(finish, _get_previous(arrival)),
         }
+        if starts_with_download(trace):
+            seconds[DOWNLOADS] = seconds[UPLOADS] = (arrival - finish) / 2
         total = np.maximum([seconds[part] for part in parts], 0).sum(axis=0)
         times.append((total / jobs.work[rows] if COMPUTING in parts else total)[is_timed[rows]])
     return times
+
+
+def starts_with_download(trace: Trace) -> bool:
+    """Return True if jobs start when they are sent, and both messages follow `finish_time`."""
+    return trace.header.times == "measured:ray"
 
 
 def _get_previous(times: np.ndarray) -> np.ndarray:

@@ -15,7 +15,8 @@ from asgrad.times.links import Links
 class ServerTime(Condition):
     """The server takes one step at a time, and workers finish canceled jobs, as in real runs.
 
-    `asgrad profile --check` measures the duration of a step.
+    `asgrad profile --check` measures the duration of a step. Tables of times and runs on real
+    workers imply this condition, and `advise` adds it to any times, unless it has a graph.
 
     Examples
     --------

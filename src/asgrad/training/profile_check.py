@@ -1,6 +1,7 @@
 """Checking a profile against real runs, which also measure the server.
 
 The order of the jobs is kept if the logarithms of a worker's successive times correlate above 0.5.
+Otherwise, if each job had one gradient, the local steps of a job draw their times independently.
 """
 
 from __future__ import annotations
@@ -19,15 +20,16 @@ from asgrad.methods import LocalSGD, Pure, Sync
 from asgrad.methods.parts.work import Accumulation
 from asgrad.methods.recipes import Recipe, parse_recipe
 from asgrad.problems import Problem
-from asgrad.times import AnyTimes, Conditions, FromRun, ServerTime
-from asgrad.times.measured import SERVER_STEP
+from asgrad.times import AnyTimes, Conditions, FromRun, PerGradient, ServerTime
+from asgrad.times.measured import SERVER_INTERRUPTS, SERVER_STEP
 from asgrad.trace import Trace
 from asgrad.training.from_config import expand_clients, time_recipe
 
 _MIN_STEPS = 4
 _MIN_CORRELATION = 0.5
 _SIMULATED_RUNS = 20  # the simulation takes as many steps as this number of real runs
-_STEP, _INTERRUPTS, _ORDERED = SERVER_STEP, "server_interrupts", "ordered_times"
+_STEP, _INTERRUPTS, _ORDERED = SERVER_STEP, SERVER_INTERRUPTS, "ordered_times"
+_INDEPENDENT = "independent_gradients"
 """The constants in the header of a checked profile, which give the suggested times."""
 
 
@@ -68,6 +70,8 @@ def check_profile(
         _INTERRUPTS: float(config.on == "threads" and mostly_sleeps),
         _ORDERED: float(correlate_neighbors(durations) > _MIN_CORRELATION),
     }
+    profile = Trace.load(folder)
+    findings[_INDEPENDENT] = float(not findings[_ORDERED] and (profile.jobs.work == 1).all())
     speeds = {}
     for name, (recipe, trace) in runs.items():
         summary = simulate(
@@ -76,7 +80,6 @@ def check_profile(
         )  # fmt: skip
         simulated = summary.n_steps / summary.end_time
         speeds[name] = {"simulated": simulated, "measured": _measure_speed(trace)}
-    profile = Trace.load(folder)
     header = replace(profile.header, constants={**profile.header.constants, **findings})
     Trace.of(profile.tables, header).save(folder, overwrite=True)
     return speeds
@@ -91,7 +94,8 @@ def _make_times(folder: Path, findings: dict[str, float]) -> AnyTimes:
     if _STEP not in findings:
         return FromRun(str(folder))
     run = FromRun(str(folder), skip=1, ordered=bool(findings.get(_ORDERED)))
-    return Conditions(run, (ServerTime(findings[_STEP], bool(findings.get(_INTERRUPTS))),))
+    server = ServerTime(findings[_STEP], bool(findings.get(_INTERRUPTS)))
+    return Conditions(run, (PerGradient(), server) if findings.get(_INDEPENDENT) else (server,))
 
 
 def _measure_speed(trace: Trace) -> float:

@@ -42,6 +42,8 @@ def list_corrections(method="pure", times="linear", warning="", config=None, fol
         ("+server", {"times": "from-run:run=a", "warning": CANCELS}, {"warning": ""}),
         ("authors", {"method": "fadas:size=2"}, {"method": "fadas:rule=authors,decay=0.99"}),
         ("defacto", {"method": "defacto", "times": LINKS}, {"times": "fixed+links:latency=1"}),
+        ("table", {"method": "m-sync", "times": "from-table:path=a"}, {"method": "pure"}),
+        ("table", {"method": "m-sync", "times": "from-table"}, {"times": "from-table+server"}),
         ("warm-up", {"method": "pure+warm-up"}, {"method": "pure+warm-up:length=20"}),
     ],
 )

@@ -27,6 +27,7 @@ from asgrad.training import StopReason
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.workers.base import Job, RunContext, Stopwatch
 from asgrad.training.workers.ray import shared_memory
+from asgrad.training.workers.ray.actor import WorkerActor
 from asgrad.training.workers.ray.connection import local_only
 from support import waiting
 
@@ -336,6 +337,26 @@ def test_only_compressed_payloads_are_sent(encoder, dtype, n_bytes, fake, monkey
     assert set(lengths) == {n_bytes}
     replayed = ag.replay(run.trace, Faulty(dim=60_000), 0.1, dtype=dtype, evaluations=0)
     np.testing.assert_array_equal(replayed.models[:, 0], run.model)
+
+
+def test_run_on_ray_tells_messages_from_the_computation(fake, monkeypatch, tmp_path):
+    compute = WorkerActor.compute
+
+    def delay_reply(self, *arguments):
+        reply = compute(self, *arguments)
+        time.sleep(0.02)
+        return reply
+
+    monkeypatch.setattr(WorkerActor, "compute", delay_reply)
+    trace = ag.train(Faulty(), "sync", 0.1, workers=ag.Ray(), steps=5).trace
+    jobs, done = trace.jobs, trace.jobs.delivered
+    computing = (jobs.finish_time - jobs.start_time)[done]
+    sending = (jobs.arrival_time - jobs.finish_time)[done]
+    assert computing.min() >= GRADIENT_SECONDS
+    assert sending.min() >= 0.02
+    times, n = trace.save(tmp_path / "run"), trace.n_workers
+    end = ag.simulate("sync+accumulation:n=50", times, n_workers=n, steps=1).step_times[0]
+    assert 50 * GRADIENT_SECONDS + 0.02 <= end <= 50 * computing.max() + sending.max() + 1e-9
 
 
 class UnreachablePool(shared_memory.SlotPool):

@@ -116,6 +116,12 @@ def _lacks_server(run: _Run) -> bool:
     )
 
 
+def _interrupted_jobs_of_table(run: _Run) -> bool:
+    """A capital letter begins the label of a user's method, which may cancel jobs too."""
+    lacks_server = _has_times(run, r"(?<![:=])from-table") and not _has_times(run, r"\+server")
+    return lacks_server and _has_method(run, r"^(m-sync|mindflayer|[A-Z])|stop_stale=true")
+
+
 def _left_dirichlet_unequal(run: _Run) -> bool:
     config = run.get(_CONFIG, {})
     values = list_values(config, "split")
@@ -276,6 +282,11 @@ _CORRECTIONS = (
         "a given value of your class, which tuning replaced",
         _replaced_given_value,
         changes_replays=False,
+    ),
+    _Correction(
+        "the canceled jobs of a table of times, which stopped at once",
+        _interrupted_jobs_of_table,
+        changes_replays=False,  # a trace that differs drops them
     ),
     _Correction(
         "the messages of defacto, which did not share a link",

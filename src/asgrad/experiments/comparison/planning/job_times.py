@@ -17,6 +17,7 @@ from asgrad.methods.recipes import Recipe
 from asgrad.methods.recipes.epochs import bind_shards
 from asgrad.problems import Problem
 from asgrad.times import AnyTimes, ServerTime, parse_times
+from asgrad.times.recorded_messages import separate_messages
 from asgrad.times.slowdowns import slowness
 from asgrad.trace import Trace
 
@@ -38,7 +39,8 @@ def estimate_job_seconds(
     n, seconds, jobs = problem.n_workers, 0.0, {}
     time_jobs = partial(_time_jobs, n_errors=n_errors, pilot=pilot)
     for recipe in recipes:
-        sized, work = size_times(model, problem, recipe), bind_shards(recipe, problem).work
+        sized = size_times(separate_messages(model), problem, recipe)
+        work = bind_shards(recipe, problem).work
         works = tuple(work.gradients(n)) if work else (1,) * n
         if isinstance(method := recipe.method, LocalSGD):
             works = (min(method.least, method.n),) * n  # the fastest worker takes n steps

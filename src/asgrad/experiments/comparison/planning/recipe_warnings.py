@@ -12,9 +12,9 @@ from asgrad._base.instability import collect_instabilities
 from asgrad._base.notes import join_notes, with_advice
 from asgrad._base.specs import format_value
 from asgrad.engine.replay.estimator_calls import describe_state_drift
+from asgrad.engine.simulation.implied_conditions import is_affected
 from asgrad.errors import warn
 from asgrad.experiments.comparison.findings.records import Scenario
-from asgrad.experiments.comparison.planning.implied_server import is_affected
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.variants.client_recipes import as_given
 from asgrad.experiments.comparison.variants.momentum import (
