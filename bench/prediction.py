@@ -1,6 +1,6 @@
 """How well a simulation with profiled times predicts real runs.
 
-Usage: python -m bench.prediction [SETTING ...] [--out FOLDER]
+Usage: python -m bench.prediction [SETTING ...] [--out FOLDER] [--no-scores]
 
 Each setting is profiled as by `asgrad profile --check`, and each method then runs once on the real
 workers. `compare` predicts the winner, with the suggested times and with the plain profile. Errors
@@ -37,6 +37,7 @@ N_SAMPLES, N_FEATURES, N_CLASSES = 128, 16, 4
 REGULARIZATION = 0.01
 TARGET_GAP = 0.04  # share of the initial suboptimality
 CNN_TARGET = 1.0
+LOCAL = "sync+local-steps:n=4,stepsize=0.1"
 CHECKED, PLAIN = "with --check", "without --check"
 _usleep = types.ExternalFunction("usleep", types.int32(types.uint32))
 
@@ -111,9 +112,9 @@ class Setting:
 
     @property
     def methods(self) -> list[str]:
-        """The methods; the last one cancels the slowest quarter of the jobs, rounded up."""
+        """The methods; `m-sync` cancels the slowest quarter of the jobs, rounded up."""
         n_workers = self.sleepers.n_workers if self.sleepers else 2
-        return ["sync", "pure", f"m-sync:m={3 * n_workers // 4}"]
+        return ["sync", "pure", f"m-sync:m={3 * n_workers // 4}", LOCAL]
 
     def make_problem(self) -> tuple[ag.Problem, float]:
         """Return the problem on which traces are replayed, and its target loss."""
@@ -135,18 +136,19 @@ class Setting:
 
 NESTEROV = "+nesterov:momentum=0.7"
 SETTINGS = {
-    "cnn": Setting(3, None, 64, "+adam"),
-    "ray": Setting(6, Sleepers(4, ms=40, sigma=0.7), 32, on="ray"),
-    "straggler": Setting(4, Sleepers(n_slow=1)),
+    "cnn": Setting(2, None, 64, "+adam"),
+    "ray": Setting(4, Sleepers(4, ms=40, sigma=0.7), 32, on="ray"),
+    "ray-2-ms": Setting(1, Sleepers(2, ms=2), 32, on="ray"),
+    "straggler": Setting(2, Sleepers(n_slow=1)),
     "heavy-tail": Setting(4, Sleepers(sigma=0.8), 16),
-    "server": Setting(6, Sleepers(16, ms=30, sigma=0.5), 2, "+slow-step"),
-    "32-workers": Setting(5, Sleepers(32, ms=60, sigma=0.5), 2, NESTEROV),
+    "server": Setting(3, Sleepers(16, ms=30, sigma=0.5), 2, "+slow-step"),
+    "32-workers": Setting(3, Sleepers(32, ms=60, sigma=0.5), 2, NESTEROV),
     "1-ms": Setting(1, Sleepers(4, ms=1, n_slow=1), 8),
-    "slow-together": Setting(4, Sleepers(period=2, slow=4), 4, NESTEROV),
-    "slow-in-turn": Setting(4, Sleepers(period=2, slow=4, together=False), 4, NESTEROV),
+    "slow-together": Setting(2, Sleepers(period=1, slow=4), 4, NESTEROV),
+    "slow-in-turn": Setting(2, Sleepers(period=1, slow=4, together=False), 4, NESTEROV),
     "cold-start": Setting(4, Sleepers(cold=1), 4, NESTEROV),
-    "1e6-adam": Setting(8, Sleepers(dim=10**6, ms=150, sigma=0.3), 8, "+adam"),
-    "1e7": Setting(12, Sleepers(4, dim=10**7, ms=200), 32, NESTEROV),
+    "1e6-adam": Setting(5, Sleepers(dim=10**6, ms=150, sigma=0.3), 8, "+adam"),
+    "1e7": Setting(8, Sleepers(4, dim=10**7, ms=200), 32, NESTEROV),
 }
 
 
@@ -209,11 +211,11 @@ def score(setting: Setting, times: Any, folder: Path) -> list[dict[str, Any]]:
 
 def print_results(title: str, results: dict[str, list[dict[str, Any]]]) -> None:
     """Print the rows of every setting, and their summary."""
-    print(f"\n{title:28} steps/s  error  seconds to the target: predicted, measured")
+    print(f"\n{title:31} steps/s  error  seconds to the target: predicted, measured")
     errors, ratios = [], []
     for name, rows in results.items():
         for row in rows:
-            cells = "{method:13} {speed:7.1f} {error:+6.0%} {predicted:7.3f} {measured:7.3f}"
+            cells = "{method:16.16} {speed:7.1f} {error:+6.0%} {predicted:7.3f} {measured:7.3f}"
             print(f"{name:14} {cells.format(**row)}")
             errors.append(abs(row["error"]))
         ratios.append(rows[0]["measured"] / min(row["measured"] for row in rows))
@@ -229,6 +231,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.prediction")
     parser.add_argument("settings", nargs="*", help=", ".join(SETTINGS))
     parser.add_argument("--out", type=Path)
+    parser.add_argument("--no-scores", action="store_true", help="only measure")
     options = parser.parse_args()
     out, names = options.out or Path(tempfile.mkdtemp()), options.settings or list(SETTINGS)
     if unknown := set(names) - set(SETTINGS):
@@ -238,6 +241,8 @@ def main() -> None:
         if not get_run_folder(out / name, SETTINGS[name].methods[-1]).exists():
             measure(SETTINGS[name], out / name)
         print(suggest_times(out / name / "profile").label, flush=True)
+    if options.no_scores:
+        return
     for title, get_times in {CHECKED: suggest_times, PLAIN: Path}.items():
         results = {}
         for name in names:
