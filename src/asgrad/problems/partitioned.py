@@ -6,10 +6,11 @@ from abc import abstractmethod
 from collections.abc import Callable
 from copy import copy
 from functools import cached_property, partial, wraps
+from numbers import Real
 from typing import Any, Self, cast
 
 from asgrad._base.tables.decisions import Rebuild
-from asgrad.errors import AsgradError, check_integer
+from asgrad.errors import AsgradError, check_integer, short_repr
 from asgrad.kernels import is_builtin
 from asgrad.problems.base import Problem, describe_user_redraw
 from asgrad.problems.datasets.preparation import allow_rebuilding
@@ -119,9 +120,17 @@ class PartitionedProblem(Problem):
                 "constructor; remove it, and tune on a problem whose test set is your validation "
                 "set."
             )
-        clone = self._with_samples(self._samples.hold_out(fraction, refills))
+        if not (isinstance(fraction, Real) and 0 < float(fraction) < 1):
+            raise AsgradError(
+                f"validation must be a fraction in (0, 1), got {short_repr(fraction)}."
+            )
+        clone = self._hold_out(fraction, refills)
         clone._validated = self, fraction, refills
         return clone
+
+    def _hold_out(self, fraction: float, refills: bool) -> Self:
+        """Return a copy whose test set is a `fraction` of each shard."""
+        return self._with_samples(self._samples.hold_out(fraction, refills))
 
     def with_less_noise(self, factor: int) -> Self:
         """Return the problem with batches `factor` times as large, or with entire shards."""

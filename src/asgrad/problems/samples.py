@@ -10,13 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from numbers import Real
 from typing import NamedTuple
 
 import numpy as np
 from scipy import sparse
 
-from asgrad.errors import AsgradError, short_repr
+from asgrad.errors import AsgradError
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.datasets.dataset import Dataset
 from asgrad.problems.datasets.holdout import hold_out
@@ -147,10 +146,6 @@ class Samples:
         Every shard keeps `min_size` samples. With `refills`, it repeats them up to its former size.
         Copies of a sample stay on one side.
         """
-        if not (isinstance(fraction, Real) and 0 < float(fraction) < 1):
-            raise AsgradError(
-                f"validation must be a fraction in (0, 1), got {short_repr(fraction)}."
-            )
         rng = generator(stream_key(self.seed, Purpose.SPLIT)).spawn(1)[0]
         bounds, sizes = self.shards.bounds, self.shards.sizes
         # Rounding the cumulative counts gives small shards their share too.

@@ -10,7 +10,9 @@ from asgrad._base.migrations.corrections import predates
 
 PREPARATION = "preparation"
 """Key of these decisions in a fingerprint, and among the readings of a run."""
-UNMARKED = dict.fromkeys(("far marks", "kept repeats", "uneven columns", "owners by value"), False)
+UNMARKED = dict.fromkeys((
+    "far marks", "kept repeats", "uneven columns", "owners by value", "seeded streams", "row ranges"
+), False)  # fmt: skip
 """What runs up to 0.17.0 used. Later runs state these decisions wherever they matter."""
 UNPREPARED: dict[str, Any] = UNMARKED | {
     "divisor": 1.0, "byte divisor": 255.0, "center": 0.0, "far values": False, "copies": False,

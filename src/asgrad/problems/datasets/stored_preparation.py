@@ -11,6 +11,8 @@ A problem records those that changed its data, and a stored run replaces them:
 - "uneven columns" states whether columns of very different sizes are scaled unlike an image.
 - "owners by value" states whether site_2 precedes site_10.
 - "respelled test" states whether an .npz file's test set counts under a name such as X_test.
+- "seeded streams" states whether the random draws of an iterable dataset follow the run's seed.
+- "row ranges" states whether the rows of a long PyTorch dataset are chosen without listing them.
 """
 
 from __future__ import annotations

@@ -190,7 +190,9 @@ def check_test_data(
     if not (isinstance(test, TensorSource) and isinstance(training, TensorSource)):
         return
     for role in ("inputs", "targets"):
-        test_tensors, reference = (get_tensors(getattr(rows, role)) for rows in (test, training))
+        test_tensors, reference = (
+            get_tensors(getattr(rows.data, role)) for rows in (test, training)
+        )
         for actual, expected in zip(test_tensors, reference, strict=False):
             if actual.shape[1:] != expected.shape[1:]:
                 raise AsgradError(

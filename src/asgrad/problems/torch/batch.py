@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -15,8 +15,10 @@ from torch.nn.utils.rnn import PackedSequence
 from torch.utils.data import default_collate
 
 from asgrad.errors import AsgradError, short_repr
+from asgrad.problems.fingerprint import BytePieces
 
 _TARGETS = ("labels", "label", "targets", "target", "y")
+_UNSIGNED = (torch.uint16, torch.uint32, torch.uint64)
 
 
 class Batch(NamedTuple):
@@ -79,7 +81,7 @@ def as_batch(collated: Any, arg_names: Sequence[str] = ()) -> Batch:
             inputs = {name: part for name, part in collated.items() if name != target_keys[0]}
             first = next(iter(inputs))
             by_name = len(inputs) > 1 or first in arg_names[1:]
-            return Batch(inputs if by_name else inputs[first], collated[target_keys[0]])
+            return Batch(inputs if by_name else inputs[first], widen(collated[target_keys[0]]))
         raise AsgradError(
             "TorchProblem: a dict batch must have inputs and exactly one of "
             f"{', '.join(_TARGETS)}, got {', '.join(map(str, collated)) or 'nothing'}; pass a "
@@ -87,14 +89,35 @@ def as_batch(collated: Any, arg_names: Sequence[str] = ()) -> Batch:
         )
     if isinstance(collated, tuple | list) and len(collated) > 1:
         *others, targets = collated
-        return Batch(tuple(others) if len(others) > 1 else others[0], targets)
+        return Batch(tuple(others) if len(others) > 1 else others[0], widen(targets))
     single = (collated[0] if collated else None) if isinstance(collated, tuple | list) else collated
     if single is not None and not isinstance(single, str):
-        return Batch(single, single)
+        return Batch(single, widen(single))
     raise AsgradError(
         "TorchProblem: a dataset item must be (input, target), (input, input, ..., target) "
         f"or a dict, got {short_repr(collated)}; pass a collate_fn that returns (inputs, targets)."
     )
+
+
+def widen(targets: Any) -> Any:
+    """Return targets as int64 if they have an unsigned dtype that PyTorch cannot compute with."""
+    if not (isinstance(targets, torch.Tensor) and targets.dtype in _UNSIGNED):
+        return targets
+    if not is_overlapping(targets):
+        return targets.long()
+    return get_span(targets).long().as_strided(targets.shape, targets.stride())
+
+
+def get_span(view: torch.Tensor) -> torch.Tensor:
+    """Return the storage from the first to the last element of a tensor, as a vector."""
+    last = sum((size - 1) * step for size, step in zip(view.shape, view.stride(), strict=True))
+    return view.as_strided((last + 1,), (1,))
+
+
+def is_overlapping(part: torch.Tensor) -> bool:
+    """Return True if the rows of a tensor share most of their memory, as those of `unfold` do."""
+    has_rows = part.layout == torch.strided and part.ndim > 1 and part.numel() > 0
+    return has_rows and min(part.stride()) > 0 and 2 * len(get_span(part)) <= part.numel()
 
 
 def map_tensors(
@@ -215,6 +238,8 @@ def iter_arrays(nested: Any, within: tuple[int, ...] = ()) -> Iterator[np.ndarra
     if isinstance(nested, torch.Tensor):  # as bytes, since NumPy lacks some torch dtypes
         for part in dense_parts(nested):
             yield part.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    elif isinstance(nested, BytePieces):
+        yield cast(np.ndarray, nested)
     elif isinstance(nested, Mapping):
         for name in nested:
             yield from iter_arrays(str(name), within)

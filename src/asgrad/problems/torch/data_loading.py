@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,10 +20,14 @@ from asgrad.problems.torch.batch import (
     DefaultCollate,
     as_batch,
     copy_views,
+    get_span,
     get_tensors,
+    is_overlapping,
     is_string_column,
     map_tensors,
+    widen,
 )
+from asgrad.problems.torch.dataset_pickling import wrap_array
 from asgrad.problems.torch.global_rng import get_global_rng_state, seed_global_rngs
 from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.sample_sources import (
@@ -31,8 +36,10 @@ from asgrad.problems.torch.sample_sources import (
     collate_items,
     compute_checksum,
     compute_seeded_checksum,
+    has_ranges,
     read_item,
 )
+from asgrad.problems.torch.token_windows import get_window_length
 
 _N_PROBED = 100  # items read repeatedly to test for determinism
 _N_COLLATED = 8  # items collated to probe collate_fn
@@ -151,9 +158,10 @@ def _read_items(
             collate = _protect_items(collate, probe_items)
             collate_is_random = get_global_rng_state(_CPU) != before
     n_bytes = sum(size for size, _ in checksums) / len(probe_indices) * len(data)
-    if is_random or n_bytes > _CACHE_FRACTION * available_memory():
+    if is_random or get_window_length(data) or n_bytes > _CACHE_FRACTION * available_memory():
         fixed_checksums = {} if is_random else dict(zip(probe_indices, checksums, strict=True))
-        seeded_checksums = {i: compute_seeded_checksum(data, i) for i in probe_indices if is_random}
+        rechecked = probe_indices if is_random or has_ranges(data) else []
+        seeded_checksums = {i: compute_seeded_checksum(data, i) for i in rechecked}
         is_random |= collate_is_random
         return DatasetSource(
             data, collate, arg_names, probe_indices, is_random, fixed_checksums, seeded_checksums
@@ -249,7 +257,7 @@ def get_split_labels(source: TensorSource | DatasetSource, split: Any) -> np.nda
             return np.array([float(part) for part in parts])
         shape = "several values per sample"
     else:
-        targets = source.targets
+        targets = source.data.targets
         if isinstance(targets, torch.Tensor) and targets.numel() == len(targets):
             labels: np.ndarray = targets.reshape(-1).double().numpy()
             return labels
@@ -280,9 +288,10 @@ def _to_tensor_source(batch: Batch, name: str) -> TensorSource:
         )
     for side, role in ((inputs, "inputs"), (targets, "targets")):
         for part in get_tensors(side):
-            if part.is_floating_point() and not torch.isfinite(part).all():
+            is_finite = is_overlapping(part) and torch.isfinite(get_span(part)).all()
+            if part.is_floating_point() and not (is_finite or torch.isfinite(part).all()):
                 raise AsgradError(f"TorchProblem: the {role} of {name} must be finite.")
-    return TensorSource(*map_tensors(lambda part: part.cpu(), (inputs, targets)))
+    return TensorSource(*map_tensors(lambda part: part.cpu(), (inputs, widen(targets))))
 
 
 def _is_component(entry: Any) -> bool:
@@ -301,6 +310,9 @@ def _as_tensors(part: Any, name: str) -> Any:
         part = part[:]  # materialize a lazy column
     if isinstance(part, list) and (get_tensors(part[:1]) or any(map(_is_component, part))):
         return [_as_tensors(value, name) for value in part]
+    if isinstance(part, np.ndarray) and min(part.strides, default=0) > 0:
+        with suppress(TypeError, ValueError):  # PyTorch lacks this dtype or byte order
+            part = view if is_overlapping(view := wrap_array(part)) else part
     if hasattr(part, "__array__") and not isinstance(part, torch.Tensor):  # includes pandas objects
         part = np.require(part, requirements="W")  # torch warns about read-only arrays
         if min(part.strides, default=0) < 0:  # torch rejects negative strides

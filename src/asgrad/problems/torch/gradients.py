@@ -29,7 +29,7 @@ from asgrad.problems.torch.replica import ModuleReplica, is_large
 from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.sample_sources import BatchBuffer, TensorSource
 from asgrad.problems.torch.sampling import BatchSampler
-from asgrad.problems.torch.shards import EpochDraw, ShardedData
+from asgrad.problems.torch.shards import EpochDraw, RunDraw, ShardedData
 
 _MAX_BUFFERED_BATCH = 256
 _N_DRIFT_SAMPLES = 8
@@ -188,7 +188,11 @@ class GradientProblem(Problem):
 
     def _get_draw_index(self, draw: int, key: int) -> int:
         if draw < EPOCH_DRAWS:
-            return int(draw)
+            if not self._training.follows_key:
+                return int(draw)
+            keyed = RunDraw(draw)
+            keyed.key = key
+            return keyed
         index = EpochDraw(draw - EPOCH_DRAWS)
         index.key = key
         index.needs_pair = self._min_shard_size > 1  # type: ignore[attr-defined]
@@ -303,7 +307,7 @@ class GradientProblem(Problem):
         """Return the thread's reusable buffer for small, unaugmented tensor batches, else None."""
         source = self._training.source
         is_small = 0 < self.batch <= _MAX_BUFFERED_BATCH and self._augment is None
-        if type(source) is not TensorSource or source.device or not is_small:
+        if type(source) is not TensorSource or source.is_indexed or not is_small:
             return None
         buffer = replica.batch_buffer
         if buffer is None or buffer.source is not source or buffer.n_rows != self.batch:

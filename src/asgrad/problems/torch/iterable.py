@@ -13,22 +13,26 @@ import numpy as np
 import torch
 
 from asgrad.errors import AsgradError, describe_error
+from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 from asgrad.problems.torch.batch import Batch, DefaultCollate, as_batch, iter_arrays, to_device
 from asgrad.problems.torch.data_loading import read_data
 from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.sample_sources import BatchBuffer, DatasetSource, collate_items
-from asgrad.problems.torch.shards import ShardedData
+from asgrad.problems.torch.shards import RunDraw, ShardedData
 from asgrad.problems.torch.transfers import upload
 
 _N_RECHECKED = 4  # items per stream rechecked at every evaluation
+_MAX_CURSORS = 64  # per thread and worker; each stepsize of a replay needs one
 _N_PROBED = 8  # items compared between two concurrent iterators
 
 
-@dataclass
+@dataclass(eq=False)
 class _StreamCursor:
     """A thread's iterator over a worker's items, and the index of the batch that it yields next."""
 
     items: Iterator[Any]
+    run: tuple[int, ...]
+    """The key of the run, if the stream follows one."""
     next_draw: int = 0
 
 
@@ -41,8 +45,9 @@ class IterableShards(ShardedData):
 
     For replay, a batch must depend only on the worker and the draw. So every `iter(data)` must
     start from the beginning, independently of other iterators, and yield the same items. Items may
-    use the global generators, which are seeded by (`seed`, worker, draw). A thread skips ahead to
-    reach a later draw, and restarts the stream to reach an earlier one.
+    use the global generators, which are seeded by `seed`, the run's seed, the worker and the draw.
+    A thread skips ahead to reach a later draw, and opens another iterator to reach an earlier one.
+    Each stepsize of a replay thus reads the stream once.
 
     Parameters
     ----------
@@ -72,6 +77,7 @@ class IterableShards(ShardedData):
         self._data, self._n_workers, self._seed = data, n_workers, seed
         self._collate = DefaultCollate(arg_names) if collate is None else collate
         self._given_collate = collate
+        self.follows_key = get_stored_preparation().get("seeded streams", True)
         self._arg_names = arg_names
         for dataset in data:
             _check_restartable(dataset)
@@ -130,18 +136,22 @@ class IterableShards(ShardedData):
         buffer: BatchBuffer | None = None,
     ) -> Batch:
         """Return batch number `draw` of a worker's stream."""
-        cursors: dict[int, _StreamCursor] = self._local.__dict__.setdefault("cursors", {})
-        cursor = cursors.pop(worker, None)  # restored only after a successful read
-        if cursor is None or cursor.next_draw > draw:
-            cursor = _StreamCursor(self._cycle(worker))
+        run = (int(draw.key) % 2**64,) if isinstance(draw, RunDraw) else ()
+        cursors: list[_StreamCursor] = vars(self._local).setdefault(f"worker {worker}", [])
+        usable = [each for each in cursors if each.run == run and each.next_draw <= draw]
+        new = _StreamCursor(self._cycle(worker), run)
+        cursor = max([*usable, new], key=lambda each: each.next_draw)
+        # It is restored only after a successful read. A probe does not close those of a run.
+        kept = [each for each in cursors if each is not cursor and (each.run == run or not run)]
+        cursors[:] = kept[1 - _MAX_CURSORS :]
         while True:
-            with seed_global_rngs(self._seed, worker, cursor.next_draw):
+            with seed_global_rngs(self._seed, worker, cursor.next_draw, *run):
                 items = list(islice(cursor.items, batch))
                 cursor.next_draw += 1
                 if cursor.next_draw > draw:
                     collated = as_batch(collate_items(self._collate, items), self._arg_names)
                     break
-        cursors[worker] = cursor
+        cursors.append(cursor)
         return Batch(*to_device(self._device, collated, upload))
 
     def iter_chunks(self, i: int, chunk_size: int) -> Iterator[Batch]:

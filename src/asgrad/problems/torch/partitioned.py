@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import copy
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any, Self
 
 import numpy as np
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from asgrad.errors import AsgradError
+from asgrad._base.system import available_memory
+from asgrad.errors import AsgradError, short_repr
 from asgrad.problems.base import Problem
 from asgrad.problems.partitioned import PartitionedProblem
 from asgrad.problems.samples import Samples, list_rows
@@ -19,10 +21,13 @@ from asgrad.problems.split import Shards
 from asgrad.problems.torch.batch import get_tensors, map_tensors
 from asgrad.problems.torch.iterable import IterableShards
 from asgrad.problems.torch.probing import ProbedProblem
+from asgrad.problems.torch.row_ranges import RowRanges, hold_out_shards
 from asgrad.problems.torch.sample_sources import DatasetSource, TensorSource
 from asgrad.problems.torch.shards import ShardedData
+from asgrad.problems.torch.token_windows import get_window_length
 
 _Source = TensorSource | DatasetSource
+_BYTES_PER_INDEX = 60
 _DEFAULT_BATCH = 32  # evaluated samples per shard if gradients use entire shards
 
 
@@ -41,7 +46,8 @@ class PartitionedModule(PartitionedProblem, ProbedProblem):
     def _samples(self) -> Samples:
         if isinstance(data := self._training, IterableShards):
             raise AsgradError("the dataset is iterable")
-        shards, test = Shards(np.arange(data.bounds[-1]), data.bounds), self._evaluation.test
+        order = data.source.order if data.source.has_ranges else np.arange(data.bounds[-1])
+        shards, test = Shards(order, data.bounds), self._evaluation.test
         n_test = test.source.n_rows if test else 0
         return Samples(shards, n_test, self.batch, self._origin, self._min_shard_size)
 
@@ -66,7 +72,7 @@ class PartitionedModule(PartitionedProblem, ProbedProblem):
                 whole = np.array([0, tested.n_rows])
                 test = ShardedData(tested, whole, self._n_evaluated, samples.seed)
         elif bounds.size < data.bounds.size:  # pooled data keep their evaluated samples
-            data = ShardedData(data.source, bounds, None, 0)
+            data = ShardedData(data.source, bounds, 1, 0)
             data.evaluated = [np.concatenate(self._training.evaluated)]
         else:
             return clone
@@ -99,6 +105,59 @@ class PartitionedModule(PartitionedProblem, ProbedProblem):
         if isinstance(self._training, IterableShards):
             return Problem._with_validation(self, fraction)
         return super()._with_validation(fraction, refills)
+
+    def _hold_out(self, fraction: float, refills: bool) -> Self:
+        data, source = self._training, self._training.source
+        if not (isinstance(source, DatasetSource) and source.has_ranges):
+            return super()._hold_out(fraction, refills)
+        shards = [source.order.between(*limits) for limits in pairwise(data.bounds)]
+        gap, clone = get_window_length(source.data), self._copy()
+        kept, bounds, held = hold_out_shards(shards, fraction, gap, refills)
+        n_evaluated = self._n_required or self._n_evaluated
+        clone._training = ShardedData(source.with_ranges(kept), bounds, n_evaluated, data._seed)
+        whole = np.array([0, len(held)])
+        test = ShardedData(source.with_ranges(held), whole, self._n_evaluated, data._seed)
+        return clone._evaluate_on(clone._training, test)
+
+    def _split_ranges(
+        self,
+        source: DatasetSource,
+        sizes: list[int],
+        split: Any,
+        n_evaluated: int | None,
+        seed: int,
+    ) -> ShardedData | None:
+        """Return the shards of a long dataset, or None if `split` needs an index per item.
+
+        `sizes` are those of the workers' own datasets, if they have any.
+        """
+        gap, rule = get_window_length(source.data), split if isinstance(split, str) else ""
+        if gap and not (self.batch and (sizes or rule in ("shuffled", "shared", "contiguous"))):
+            raise AsgradError(
+                "TorchProblem: TokenWindows require a batch size and the split 'shared' or "
+                f"'contiguous', got batch={self.batch or None} and split={short_repr(split)}."
+            )
+        if sizes:
+            bounds, gap = np.cumsum([0, *sizes]), 0
+        elif rule == "contiguous":
+            share, surplus = divmod(source.n_rows + gap, self.n_workers)
+            bounds = np.cumsum([0, *(share + (i < surplus) for i in range(self.n_workers))])
+            if share <= gap:
+                raise AsgradError(
+                    f"TorchProblem: worker {self.n_workers - 1} has no items; use fewer workers."
+                )
+        elif rule == "shared" or gap:
+            bounds, gap = np.array([0, source.n_rows]), 0
+        elif _BYTES_PER_INDEX * source.n_rows <= available_memory():
+            return None
+        else:
+            raise AsgradError(
+                f"TorchProblem: split={short_repr(split)} needs an index for each of the "
+                f"{source.n_rows} items, which exceeds the memory; use 'shared' or 'contiguous'."
+            )
+        order = RowRanges(bounds[:-1], np.diff(bounds) - gap)
+        bounds = np.cumsum([0, *order.sizes])
+        return ShardedData(source.with_ranges(order), bounds, n_evaluated, seed)
 
     def with_sampled_evaluation(self, n_samples: int, seed: int) -> Self:
         """Return the problem that evaluates about `n_samples` training and test samples."""

@@ -42,7 +42,7 @@ class BatchSampler(NamedTuple):
 
     def choice(self, size: int, count: int, replace: bool = False) -> np.ndarray:
         """Return `count` integers drawn from 0, ..., size − 1, as int64."""
-        if replace or (size > _LARGE and count > size // _RATIO):
+        if replace or size >= 1 << 32 or (size > _LARGE and count > size // _RATIO):
             return np.random.default_rng(self.seed).choice(size, count, replace=replace)
         scratch = np.zeros(count + _N_STATE + (1 << int(1.2 * count).bit_length()), np.int64)
         _get_entry_point()(self.seed, size, count, scratch)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -24,11 +25,15 @@ from asgrad.problems.torch.sample_sources import (
 _MIN_CHUNK_SIZE = 16  # BatchNorm normalizes each chunk, and needs enough samples for that
 
 
-class EpochDraw(int):
-    """The index of a gradient whose minibatch belongs to a shuffled pass over the shard."""
+class RunDraw(int):
+    """The index of a gradient, with the `key` of its run's random stream."""
 
     key: int
-    """The key of the run's random stream, which determines the order of each pass."""
+
+
+class EpochDraw(RunDraw):
+    """The index of a gradient whose minibatch belongs to a shuffled pass over the shard."""
+
     needs_pair: bool
     """Whether a batch must have two samples, as for BatchNorm."""
 
@@ -59,6 +64,9 @@ class ShardedData:
         Seed for choosing the evaluated samples.
     """
 
+    follows_key = False
+    """Whether `sample_batch` needs a `RunDraw`."""
+
     def __init__(
         self,
         source: TensorSource | DatasetSource,
@@ -69,8 +77,16 @@ class ShardedData:
         self.source, self.bounds = source, bounds
         self._seed = seed
         self._checksums: dict[Any, tuple[int, int]] = {}
+        is_limited = n_evaluated is not None and n_evaluated < source.n_rows
+        if n_evaluated and is_limited and source.has_ranges:
+            rng, share = np.random.default_rng(seed), max(1, n_evaluated // (len(bounds) - 1))
+            self.evaluated = [
+                first + np.sort(rng.choice(end - first, min(share, end - first), replace=False))
+                for first, end in pairwise(bounds)
+            ]
+            return
         self.evaluated = list_rows(bounds)
-        if n_evaluated is not None and n_evaluated < source.n_rows:
+        if n_evaluated and is_limited:
             self.evaluated = self._draw_evaluated(n_evaluated, seed, min_size=1)
 
     def _draw_evaluated(self, n_evaluated: int, seed: int, min_size: int) -> list[np.ndarray]:
@@ -93,11 +109,12 @@ class ShardedData:
 
     def for_worker(self, worker: int) -> ShardedData:
         """Return data with only one worker's shard, or `self` if the dataset cannot be divided."""
-        indices = np.arange(*self._get_range(worker))
-        part = self.source.part(indices)
-        if isinstance(part, DatasetSource) and part.data is getattr(self.source, "data", None):
+        source, limits = self.source, self._get_range(worker)
+        rows = source.order.between(*limits) if source.has_ranges else np.arange(*limits)
+        part = source.part(rows)
+        if part.data is source.data:
             return self
-        return ShardedData(part, np.array([0, indices.size]), 1, 0)
+        return ShardedData(part, np.array([0, len(rows)]), 1, 0)
 
     def to_device(self, device: torch.device) -> ShardedData:
         """Return a copy whose batches are on `device`."""
