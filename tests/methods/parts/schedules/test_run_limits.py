@@ -29,6 +29,8 @@ def compare(methods, **options):
         ("cosine", {"steps": 12}, (1 + np.cos(np.pi * STEPS / 12)) / 2),
         ("linear-decay", {"steps": 12}, 1 - STEPS / 12),
         ("linear-decay", {"until_time": 25}, 1 - 2 * (STEPS + 1) / 25),
+        ("linear-decay", {"gradients": 12}, 1 - STEPS / 12),
+        ("warm-up", {"gradients": 12}, np.minimum((STEPS + 1) / 1.2, 1)),
         ("step-decay", {"steps": 12}, 0.1 ** (STEPS // 4)),
         ("linear-decay:length=10000", {"steps": 12}, 1 - STEPS / 10_000),
         ("warm-up", {"steps": 12}, np.minimum((STEPS + 1) / 1.2, 1)),
@@ -97,6 +99,14 @@ def test_length_without_a_unit_is_rejected(schedule, limit, error_line):
 )
 def test_unambiguous_length_is_accepted(methods, limit):
     assert len(compare(methods, **{limit: 20}).lines) == len(methods)
+
+
+def test_compared_decay_spans_a_budget_in_gradients():
+    given, stated = (
+        compare([f"sync+local-steps:n=2+cosine{options}"], gradients=40).lines[0].loss
+        for options in ("", ":length=40,by=gradients")
+    )
+    assert given == stated
 
 
 def test_resumed_comparison_keeps_a_length_in_steps(tmp_path):

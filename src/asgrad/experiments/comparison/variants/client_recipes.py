@@ -32,10 +32,12 @@ def with_clients(recipe: Recipe, clients: Clients | None, problem: Problem) -> R
     return recipe if applied is recipe else ClientRecipe(**vars(applied), given=recipe)
 
 
-def with_limits(recipe: Recipe, steps: int | None, until_time: float | None) -> Recipe:
+def with_limits(
+    recipe: Recipe, steps: int | None, until_time: float | None, gradients: int | None = None
+) -> Recipe:
     """Return `recipe` with the default length of its schedule, and an unchanged label."""
     ordinary = as_ordinary(recipe)
-    fitted = with_default_length("compare", ordinary, steps, until_time)
+    fitted = with_default_length("compare", ordinary, steps, until_time, gradients=gradients)
     return recipe if fitted is ordinary else ClientRecipe(**vars(fitted), given=as_given(recipe))
 
 

@@ -25,8 +25,9 @@ def lacks_unit(schedule: object) -> bool:
 
 
 def with_default_length[P](
-    caller: str, parts: P, steps: int | None, seconds: float | None, stored: str = ""
-) -> P:
+    caller: str, parts: P, steps: int | None, seconds: float | None, stored: str = "",
+    *, gradients: int | None = None,
+) -> P:  # fmt: skip
     """Return `parts`, whose schedule takes an omitted length from the limits of the run.
 
     If the run continues or replays another one, the schedule in its `stored` label comes first.
@@ -34,18 +35,21 @@ def with_default_length[P](
     recipe: Any = parts
     if not (is_decay(recipe.schedule) or type(recipe.schedule) is WarmUp):
         return parts
-    schedule = _fit_to_limits(caller, _fit_to_stored(recipe.schedule, stored), steps, seconds)
+    limits = {"steps": steps, "seconds": seconds, "gradients": gradients}
+    schedule = _fit_to_limits(caller, _fit_to_stored(recipe.schedule, stored), limits)
     return parts if schedule is recipe.schedule else replace(recipe, schedule=schedule)
 
 
-def _fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float | None) -> Any:
+def _fit_to_limits(caller: str, schedule: Any, limits: dict[str, Any]) -> Any:
     """Return `schedule` with the length of a run that has these limits, unless it has its own."""
-    if is_given(schedule, "length") or 0 in (steps, seconds):
+    if is_given(schedule, "length") or 0 in limits.values():
         return schedule
-    unit = schedule.by or ("steps" if steps or schedule.warm_up else "seconds")
-    if isinstance(schedule, WarmUp) and unit == "steps" and seconds and not steps:
-        unit = "seconds"
-    limit = {"steps": steps, "seconds": seconds}.get(unit)
+    default = next((unit for unit, limit in limits.items() if limit), "")
+    if isinstance(schedule, WarmUp):
+        unit = (schedule.by == "steps" and default) or schedule.by
+    else:  # a given `warm_up` counts steps, unless its unit is stated
+        unit = schedule.by or ("steps" if schedule.warm_up else default or "seconds")
+    limit = limits[unit]
     if not limit:
         raise AsgradError(
             f"{caller}: +{label(schedule)} takes its length from the limit of the run, but there "
@@ -54,7 +58,7 @@ def _fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float
     if isinstance(schedule, StepDecay):
         limit = (limit - schedule.warm_up) / _N_INTERVALS
     elif isinstance(schedule, WarmUp):
-        limit = limit / 10 if unit == "seconds" else min(limit / 10, schedule.length)
+        limit = limit / 10 if unit != "steps" else min(limit / 10, schedule.length)
     by = schedule.by if unit == "steps" else unit
     return replace_keeping(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
 

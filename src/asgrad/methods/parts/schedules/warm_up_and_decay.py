@@ -81,7 +81,7 @@ class WarmUp(_BuiltinSchedule):
         the run, but at most 1,000 steps. It is 1,000 in a served run.
     by : "steps", "seconds" or "gradients"
         Unit of `length`: server steps, elapsed time, or gradients used by steps. Without a step
-        limit, the default `length` is in seconds.
+        limit, the default `length` is in seconds, or else in gradients.
 
     References
     ----------
@@ -159,8 +159,8 @@ class Cosine(_DecaySchedule):
     warm_up : float >= 0
         Duration of a linear warm-up (see `WarmUp`); must be less than `length`.
     by : "steps", "seconds" or "gradients", optional
-        Unit of `length` and `warm_up`. The default is steps, or seconds for the default `length`
-        under a time limit. A comparison of several methods without a step limit needs the unit.
+        Unit of `length` and `warm_up`. The default is steps, or the unit of the run's limit if both
+        are omitted. A comparison of several methods without a step limit needs the unit.
 
     References
     ----------
@@ -201,8 +201,8 @@ class LinearDecay(_DecaySchedule):
     warm_up : float >= 0
         Duration of a linear warm-up (see `WarmUp`); must be less than `length`.
     by : "steps", "seconds" or "gradients", optional
-        Unit of `length` and `warm_up`. The default is steps, or seconds for the default `length`
-        under a time limit. A comparison of several methods without a step limit needs the unit.
+        Unit of `length` and `warm_up`. The default is steps, or the unit of the run's limit if both
+        are omitted. A comparison of several methods without a step limit needs the unit.
 
     References
     ----------
@@ -243,8 +243,8 @@ class StepDecay(_BuiltinSchedule):
     warm_up : float >= 0
         Duration of a linear warm-up (see `WarmUp`). The first interval starts after it.
     by : "steps", "seconds" or "gradients", optional
-        Unit of `length` and `warm_up`. The default is steps, or seconds for the default `length`
-        under a time limit. A comparison of several methods without a step limit needs the unit.
+        Unit of `length` and `warm_up`. The default is steps, or the unit of the run's limit if both
+        are omitted. A comparison of several methods without a step limit needs the unit.
 
     References
     ----------
