@@ -16,6 +16,7 @@ from asgrad._base.specs import label_name
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.findings.records import Scenario
 from asgrad.experiments.comparison.findings.setup_record import (
+    APPLIED,
     AVERAGING,
     CLIENTS,
     DRAWS,
@@ -110,6 +111,9 @@ def record_recipe(
         "jobs": [trace.summary.n_computed for trace in runs.traces],
         "gradients": [trace.n_gradients for trace in runs.traces],
     }
+    if plan.horizon.gradients:  # the last round may be incomplete, and a method may drop jobs
+        used = [t.jobs.work[np.unique(t.contributions.job)] for t in runs.traces]
+        counts[APPLIED] = [int(work.sum()) for work in used]
     medians = {name: round(float(np.median(values))) for name, values in counts.items()}
     components = [
         Component("run", "", {"stepsize": Setting(stepsize, GIVEN if is_fixed else TUNED)}),

@@ -21,7 +21,7 @@ import numpy as np
 
 from asgrad._display.formatting import format_significant
 from asgrad.engine.replay.metrics import METRICS, Metric
-from asgrad.experiments.comparison.findings.outcomes import Outcome
+from asgrad.experiments.comparison.findings.outcomes import Outcome, are_copies
 from asgrad.experiments.comparison.measuring.follow_up import MIN_GAP, Stage
 from asgrad.experiments.comparison.verdicts.rounding import differ_by_rounding
 from asgrad.experiments.comparison.verdicts.speedup import UNCLEAR
@@ -40,10 +40,10 @@ class Difference:
     value : float
         The median of the paired differences. A diverged run counts as infinitely bad.
     interval : tuple of two floats, or None
-        The 95% interval of the median; None with fewer than six seeds. If either method was tuned,
-        it allows for imperfect tuning.
+        The 95% interval of the median; None with fewer than six seeds, or if they all give a
+        `TorchProblem` the same curves. If either method was tuned, it allows for imperfect tuning.
     verdict : str or None
-        "better", "worse" or "no clear difference"; None with fewer than six seeds.
+        "better", "worse" or "no clear difference"; None without an interval.
     n_seeds : int
         The number of seeds on which the pair was judged.
     is_settled : bool
@@ -82,6 +82,8 @@ class Difference:
             difference = cls._at_stage(method, other, metric, stage)
             if difference.is_settled or difference.unchecked:
                 break
+        if are_copies(method, other, metric):
+            return cls(difference.value, None, None, difference.n_seeds)
         if difference.verdict and method is not other and differ_by_rounding(method, other, metric):
             # The other fields decide which runs follow, and stored comparisons must keep theirs.
             return replace(difference, verdict=UNCLEAR, is_rounding=True)

@@ -21,6 +21,7 @@ from asgrad.experiments.comparison.views.differences import (
 from asgrad.experiments.comparison.views.labels import (
     BOLD_NOTE,
     allowance_notes,
+    describe_work,
     has_speedups,
     is_bold,
     median_text,
@@ -118,7 +119,11 @@ def _make_columns(
         columns[final_title] = lambda o: selection.cell(o, final)
     if any(map(has_differences, rankings)):
         columns["Difference"] = lambda o: difference_text(selection.ranking(o), o.method)
-    return columns
+
+    def look_up(title: str) -> Callable[[Outcome], str]:
+        return lambda outcome: describe_work(outcome).get(title, "—")
+
+    return columns | {capitalize(t): look_up(t) for t in describe_work(selection.outcomes[0])}
 
 
 def make_tuned_columns(selection: MethodSelection) -> dict[str, Callable[[Outcome], str]]:
