@@ -151,3 +151,18 @@ def test_windows_follow_the_seed_of_the_run():
 def test_windows_reject_options_that_do_not_apply(options):
     with pytest.raises(ag.AsgradError, match="TokenWindows"):
         build(TokenWindows(TEXT, 4), **options)
+
+
+@pytest.mark.usefixtures("no_figures")
+def test_perplexity_against_tokens(tmp_path):
+    problem = build(TokenWindows(TEXT, 4), test=TokenWindows(TEXT[:50], 4))
+    options = {"stepsizes": [0.5], "gradients": 7, "seeds": 1, "evaluations": 3, "out": tmp_path}
+    plain = ag.compare(
+        problem, "fixed:1,2", ["sync"], metric="test_loss", **options | {"out": None}
+    )
+    ag.compare(problem, "fixed:1,2", ["sync"], metric="perplexity", **options)
+    run = ag.compare(problem, "fixed:1,2", ["sync"], resume=True, **options)
+    expected = np.exp(plain.to_frame().test_loss)
+    assert run.to_frame().perplexity.tolist() == pytest.approx(expected.tolist())
+    curve = ag.Comparison.load(tmp_path).plot(x="tokens").axes[0].lines[0]
+    assert curve.get_xdata().tolist() == [0, 16, 32, 48]  # two batches of two windows of four

@@ -115,7 +115,8 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
     This builds no plan, because the current rules may reject or complete the settings differently.
     """
     asked = stored.origin["asked"]
-    if isinstance(settings.metric, str) and (score := stored.scenarios[0].score_name):
+    score = stored.scenarios[0].score_name
+    if isinstance(settings.metric, str) and score not in ("", settings.metric):
         return f"it ranks your own metric {score!r}"
     if mismatch := _describe_mismatch(stored.origin, settings):
         return f"it was run with {mismatch}"

@@ -17,7 +17,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.measuring.selection import CRITERIA
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.problems import Problem
-from asgrad.problems.score import Score, as_score, check_score_name
+from asgrad.problems.score import PERPLEXITY, Score, as_score, check_score_name, make_perplexity
 from asgrad.problems.score_inputs import describe_misreading
 from asgrad.problems.scoring import make_predictor, probe_score, with_score
 
@@ -36,6 +36,9 @@ def apply_score(
 
     `stored` holds the requests of the run that is being resumed.
     """
+    requested = settings.metric or stored.get("goal", {}).get("score")
+    if isinstance(requested, str) and requested == PERPLEXITY:
+        settings = replace(settings, metric=make_perplexity())
     if not (isinstance(settings.metric, Score) or callable(settings.metric)):
         if name := stored.get("goal", {}).get("score"):
             raise AsgradError(

@@ -16,6 +16,7 @@ from asgrad.experiments.comparison.findings.outcomes import Outcome
 from asgrad.experiments.comparison.findings.records import ComparisonLike
 from asgrad.experiments.comparison.measured_curves import list_drawn_runs
 from asgrad.experiments.comparison.views.labels import get_shown_targets
+from asgrad.problems.fingerprint import TOKENS
 
 
 def chart_outcomes(
@@ -29,8 +30,9 @@ def chart_outcomes(
     """Return the charts of `outcomes` by scenario, without those that diverged everywhere."""
     panels = {}
     for scenario in run.scenarios:
+        recorded = "gradients" if axis == "tokens" else axis
         curves = {
-            o.method: common_curves(_list_runs(run, o, axis), o.stepsize, metric, axis)
+            o.method: common_curves(_list_runs(run, o, axis), o.stepsize, metric, recorded)
             for o in outcomes
             if o.scenario.name == scenario.name and not math.isnan(o.stepsize)
         }
@@ -48,6 +50,14 @@ def _list_runs(run: ComparisonLike, outcome: Outcome, axis: str) -> list[Result]
     for i, result in enumerate(results):
         if axis == "upload_bytes":
             get_upload_bytes(result, outcome.method)  # raises if they are unknown
+        elif axis == "tokens":
+            problems = run.origin.get("identity", {}).get("problems", {})
+            if not (n_tokens := problems.get(outcome.scenario.name, {}).get(TOKENS)):
+                raise AsgradError(
+                    "plot: x='tokens' needs a TorchProblem without collate_fn whose batches all "
+                    "have the same number of tokens as targets; use x='gradients'."
+                )
+            results[i] = replace(result, gradients=result.gradients * int(n_tokens))
         elif axis == "jobs" and result.jobs is None:
             trace = run.trace(outcome.scenario.name, outcome.method, int(result.seeds[0]))
             if trace is None:
