@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -29,6 +31,18 @@ def next_token(scores, labels, ignore_index):
     return nn.CrossEntropyLoss(ignore_index=ignore_index)(scores[..., :-1], labels[:, 1:])
 
 
+def select_labelled(scores, labels, ignore_index):
+    return cross_entropy(scores.mT[labels != ignore_index], labels[labels != ignore_index])
+
+
+def replace_padding(scores, labels, ignore_index):
+    return cross_entropy(scores, labels.masked_fill(labels == ignore_index, -100))
+
+
+def in_bits(scores, labels, ignore_index):
+    return sum_over_count(scores, labels, ignore_index) / 0.693
+
+
 class Tagger(nn.Embedding):
     def __init__(self, loss, ignored):
         super().__init__(9, 9)
@@ -38,8 +52,13 @@ class Tagger(nn.Embedding):
         return self.loss(super().forward(tokens).mT, labels, ignore_index=self.ignored)
 
 
-@pytest.mark.parametrize("ignored", [-1, 0, 4, 255])
-@pytest.mark.parametrize("loss", [cross_entropy, next_token, sum_over_count, mean_over_positions])
+@pytest.mark.parametrize(
+    ("loss", "ignored"),
+    [
+        *product([cross_entropy, next_token, sum_over_count, mean_over_positions], [-1, 0, 4, 255]),
+        *product([select_labelled, replace_padding, in_bits], [-1, 0, 255]),
+    ],
+)
 def test_own_loss_is_that_of_all_samples(loss, ignored):
     torch.manual_seed(0)
     module, labels = Tagger(loss, ignored), TOKENS.flip(1)
@@ -92,9 +111,9 @@ def center(layer, scores):
     ("function", "dtype"), [(route, torch.float32), (route, torch.int64), (center, torch.float32)]
 )
 def test_buffer_that_cannot_learn_is_an_error(function, dtype, error_line):
-    module = Stateful(function, torch.zeros(4, dtype=dtype))
+    module = nn.Sequential(Stateful(function, torch.zeros(4, dtype=dtype)), nn.BatchNorm1d(4))
     text = error_line(lambda: TorchProblem(module, cross_entropy, ROWS, n_workers=2))
-    assert "depend on state" in text
+    assert "depend on 0.state, which" in text
     assert "fixed_buffers=True" in text
     TorchProblem(module, cross_entropy, ROWS, n_workers=2, fixed_buffers=True)
 
