@@ -204,6 +204,21 @@ def test_only_independent_samples_share_forward_passes(make, size, device):
     assert set(list_batch_sizes(problem, type(module), "loss")) == {size}
 
 
+def test_rare_draw_from_another_generator_is_seeded(device):
+    class Rare(nn.Linear):
+        def forward(self, inputs):
+            factor = np.random.rand() if torch.rand([]) < 0.05 else 1.0  # noqa: NPY002
+            return super().forward(inputs) * factor
+
+    problem = TorchProblem(Rare(8, 3), cross_entropy, SMALL, n_workers=1, device=device)
+    first, again = (
+        [problem.gradient(problem.x0, 0, 0, np.random.default_rng(seed)) for seed in range(60)]
+        for _ in range(2)
+    )
+    assert not np.allclose(first, first[0])
+    np.testing.assert_allclose(again, first, atol=1e-6)
+
+
 @pytest.mark.parametrize("uses_numpy", [False, True])
 def test_only_generators_in_use_are_seeded(uses_numpy, device, monkeypatch):
     module = nn.Sequential(nn.Dropout(), nn.Linear(8, 3))
@@ -215,6 +230,6 @@ def test_only_generators_in_use_are_seeded(uses_numpy, device, monkeypatch):
     monkeypatch.setattr(random, "seed", lambda _: seeded.append("random"))
     model = problem.module_at(problem.x0)
     problem.sampled_loss(model, 0, 0, np.random.default_rng(0)).backward()
-    assert seeded == ["numpy"] * uses_numpy
+    assert seeded == ["numpy", "random"] * uses_numpy  # a hook may also draw rarely
     actual = parameters_to_vector(part.grad for part in model.parameters()).cpu()
     np.testing.assert_allclose(actual, expected, atol=1e-6)

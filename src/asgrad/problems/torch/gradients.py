@@ -23,7 +23,7 @@ from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
 from asgrad.problems.torch.change_detection import FIRST_CHECK, DriftMonitor
 from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.flat_module import FlatModule, as_array
-from asgrad.problems.torch.global_rng import seed_global_rngs
+from asgrad.problems.torch.global_rng import LIBRARIES, seed_global_rngs
 from asgrad.problems.torch.own_dtype import retries_in_own_dtype
 from asgrad.problems.torch.replica import ModuleReplica, is_large
 from asgrad.problems.torch.reproducibility import reproducible_settings
@@ -301,7 +301,17 @@ class GradientProblem(Problem):
         """Return a context that seeds the global generators for one gradient, if they are used."""
         if not self._uses_global_rng:
             return nullcontext()
-        return seed_global_rngs(int(rng.integers(2**63)), libraries=self._rng_libraries)
+        libraries = self._rng_libraries if self._has_only_torch_code else LIBRARIES
+        return seed_global_rngs(int(rng.integers(2**63)), libraries=libraries)
+
+    @cached_property
+    def _has_only_torch_code(self) -> bool:
+        """False if a user's layer, hook or loss could draw rarely, which no probe would see."""
+        layers = list(self._module.module.modules())
+        if any(layer._forward_hooks or layer._forward_pre_hooks for layer in layers):
+            return False
+        code = self._module.loss, *(layer.forward for layer in layers)
+        return all(str(getattr(each, "__module__", "")).startswith("torch.") for each in code)
 
     def _get_batch_buffer(self, replica: ModuleReplica) -> BatchBuffer | None:
         """Return the thread's reusable buffer for small, unaugmented tensor batches, else None."""
