@@ -168,6 +168,17 @@ class PartitionedModule(PartitionedProblem, ProbedProblem):
             return self
         return self._copy()._evaluate_on(training, test)
 
+    @property
+    def _merges_random_chunks(self) -> bool:
+        """Whether f draws its Dropout masks for chunks that span several workers."""
+        return self._evaluation.merges_shards and self._evaluation.is_random
+
+    def _with_separate_shards(self) -> Self:
+        """Return a copy of the problem whose evaluations take one worker at a time."""
+        clone = copy.copy(self)
+        clone._evaluation = replace(self._evaluation, merges_shards=False)
+        return clone
+
     def _with_scored_samples(self) -> Self:
         """Return the problem whose `predictions` count all samples equally, for a `Score`."""
         data = self._evaluation.training
