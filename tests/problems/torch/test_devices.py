@@ -28,6 +28,8 @@ from torch import nn  # noqa: E402
 
 import asgrad as ag  # noqa: E402
 from asgrad.errors import AsgradError, AsgradWarning  # noqa: E402
+from asgrad.problems.fingerprint import fingerprint  # noqa: E402
+from asgrad.problems.rereading import with_stored_steps  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import problem as problem_module  # noqa: E402
 from asgrad.problems.torch.global_rng import seed_global_rngs  # noqa: E402
@@ -279,6 +281,18 @@ def torch_steps_are_the_default(state):
         assert keeps_the_model_on_the_device(state, replay)
         assert not keeps_the_model_on_the_device(state, partial(replay, torch_steps=False))
         replay(2, "d-psgd")
+        with mock.patch.object(torch.gpu, "mem_get_info", return_value=(1 << 30, 100)):
+            assert not keeps_the_model_on_the_device(state, replay)
+            assert keeps_the_model_on_the_device(state, partial(replay, torch_steps=True))
+
+
+def stored_comparison_keeps_its_dropout_masks(state):
+    problem = build(nn.Sequential(nn.Dropout(0.5), linear()), n_workers=64)
+    separate = problem._with_separate_shards()
+    assert abs(problem.loss(problem.x0) - separate.loss(problem.x0)) > 1e-4
+    stored = with_stored_steps(problem, fingerprint(separate))
+    assert stored.loss(problem.x0) == separate.loss(problem.x0)
+    assert with_stored_steps(problem, fingerprint(problem))._merges_random_chunks
 
 
 def stored_comparison_keeps_its_steps(state):
@@ -361,6 +375,7 @@ SCENARIOS = [
     problem_computes_where_its_module_is,
     torch_steps_are_the_default,
     stored_comparison_keeps_its_steps,
+    stored_comparison_keeps_its_dropout_masks,
     gradients_may_differ_by_the_rounding_of_bfloat16,
     transfers_of_a_run_are_not_charged_to_each_gradient,
     default_steps_take_turns,

@@ -246,7 +246,7 @@ def test_comparison_that_an_earlier_release_stepped_on_the_host(tmp_path, monkey
     with monkeypatch.context() as patch:
         patch.setattr(import_module("asgrad.engine.replay.replay"), "takes_torch_steps", never)
         first = ag.compare(problem, "sqrt", recipe, **options | {"seeds": 1})
-    monkeypatch.setitem(RULES, ag.encoders.TopK.kernel, lambda _, g, *others: None)
+    monkeypatch.setitem(RULES, ag.optimizers.Adam.kernel, RULES[ag.optimizers.SGD.kernel])
     resumed = ag.compare(problem, "sqrt", recipe, resume=True, **options)
     assert resumed.cells[0].loss == first.cells[0].loss
     score = ag.Score(lambda _, x: x.sum(), response="model", greater_is_better=False)

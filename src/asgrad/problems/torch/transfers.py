@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -14,10 +15,15 @@ _DATA_FRACTION = 0.25  # of the free memory
 _MAX_UNPINNED_BYTES = 1 << 16  # CUDA copies this much without waiting, also from ordinary memory
 
 
+def measure_memory(device: torch.device) -> tuple[float, float]:
+    """Return the free and the total bytes of a device. MPS shares the memory of the host."""
+    get_info = getattr(getattr(torch, device.type, None), "mem_get_info", None)
+    return get_info(device) if get_info else (available_memory(), math.inf)
+
+
 def fits_on(device: torch.device, data: Any) -> bool:
     """Return True if nested tensors take at most a quarter of a device's free memory."""
-    get_info = getattr(getattr(torch, device.type, None), "mem_get_info", None)
-    n_free = get_info(device)[0] if get_info else available_memory()  # MPS shares the host's
+    n_free, _ = measure_memory(device)
     return bool(sum(part.nbytes for part in get_tensors(data)) <= _DATA_FRACTION * n_free)
 
 

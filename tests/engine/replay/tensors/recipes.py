@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 import asgrad as ag
+from asgrad.engine.replay.tensors.calls import RULES
 from asgrad.problems.torch import TorchProblem
 
 
@@ -76,7 +77,12 @@ ON_DEVICE = [
 """Their steps neither move a model-sized vector nor read a value."""
 ON_HOST = [
     *["pure+clip+rand-k:0.5", "pure+qsgd", "pure+natural", "pure+sign:feedback=true"],
-    *["sync+quantize:twice=true", "pure+power-sgd", "sync+drops", "sync+faults"],
+    *[
+        "sync+quantize:twice=true,rounding=stochastic",
+        "pure+power-sgd",
+        "sync+drops",
+        "sync+faults",
+    ],
     *["pure+s-mfac:window=3,damping=1", "sync+dasha:a=0.5+top-k:0.5", "pure+mu2"],
     ("pure", Lookahead(n=2)),
     ("sync", EF21(), "top-k:0.1"),
@@ -98,6 +104,12 @@ def make_pair(device, dtype=torch.float64):
 def simulate(recipe, steps):
     with warnings.catch_warnings(action="ignore"):  # of unusual combinations
         return ag.simulate(recipe, "sqrt", n_workers=3, steps=steps)
+
+
+def assert_clips_huge_gradient(device):
+    g = torch.tensor([[3e20], [-4e20]], device=device)
+    RULES[ag.encoders.Clip.kernel](np.array([5.0]), g)
+    np.testing.assert_allclose(g.cpu(), [[3], [-4]], rtol=1e-6)
 
 
 def assert_same_model(recipe, default, stepped, steps=6):

@@ -9,6 +9,7 @@ import asgrad as ag  # noqa: E402
 from asgrad.engine.replay.tensors.calls import RULES  # noqa: E402
 from asgrad.engine.replay.tensors.wire_formats import round_to_format  # noqa: E402
 from asgrad.methods.parts.encoders.chained import chain_stages  # noqa: E402
+from asgrad.methods.parts.encoders.download_compression import publish_model  # noqa: E402
 from asgrad.methods.parts.encoders.wire_formats import FORMATS  # noqa: E402
 from engine.replay.tensors import recipes  # noqa: E402
 from support.wire_reference import rounded  # noqa: E402
@@ -22,8 +23,18 @@ def pair():
 
 
 @pytest.mark.parametrize("recipe", recipes.ON_DEVICE + recipes.ON_HOST, ids=str)
-def test_tensors_give_the_model_of_the_kernels(recipe, pair, no_warnings):
+def test_tensors_give_the_model_of_the_kernels(recipe, pair, no_warnings, monkeypatch):
+    monkeypatch.setattr("asgrad.engine.replay.tensors.calls.FASTER_ON_CPU", ())
     recipes.assert_same_model(recipe, *pair)
+
+
+@pytest.mark.parametrize("recipe", ["pure+clip+top-k:0.1,feedback=true", "sync+int2z+download"])
+def test_kernels_that_a_cpu_keeps_act_on_its_tensors(recipe, pair):
+    recipes.assert_same_model(recipe, *pair)
+
+
+def test_clipping_survives_squares_that_overflow():
+    recipes.assert_clips_huge_gradient("cpu")
 
 
 def test_every_rule_is_tested():
@@ -32,6 +43,7 @@ def test_every_rule_is_tested():
         parts = ag.simulate(recipe, "fixed", n_workers=3, steps=1).recipe
         stages = parts.optimizer, parts.correction, *chain_stages(parts.encoder)
         kernels |= {type(part).kernel for part in stages if part}
+        kernels |= {publish_model} if parts.download else set()
     assert kernels == set(RULES)
 
 

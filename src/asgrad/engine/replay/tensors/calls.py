@@ -19,16 +19,21 @@ from asgrad.engine.replay.estimator_calls import EstimatorJobs, make_server_call
 from asgrad.engine.replay.loop import ReplayCalls, make_calls, make_python_calls
 from asgrad.engine.replay.tensors import corrections, encoders, optimizers
 from asgrad.engine.replay.tensors.jobs import Jobs
+from asgrad.methods.parts.encoders import Int8, TopK
 from asgrad.methods.parts.encoders.base import Encoder, n_state_blocks
 from asgrad.methods.parts.encoders.chained import Chained
+from asgrad.methods.parts.encoders.download_compression import publish_model
 from asgrad.methods.parts.encoders.error_feedback import encode_job
 from asgrad.methods.parts.work import Aggregator, Estimator
 from asgrad.methods.parts.work.hooks import Stream
 
 RULES = optimizers.RULES | corrections.RULES | encoders.RULES
 """The tensor rules, by the kernel that they replace."""
+FASTER_ON_CPU = {TopK.kernel, Int8.kernel, publish_model}
+"""The kernels that a CPU keeps, where they copy nothing. Their rules slow a replay 1.4 to 4.8×."""
 # The positions of the arguments that a kernel may write.
 _OPTIMIZER_OUTPUTS, _CORRECTION_OUTPUTS, _ENCODER_OUTPUTS = (5, 7), (1, 7), (1, 5)
+_DOWNLOAD_OUTPUTS = 2, 3
 
 
 def make_tensor_calls(task: ReplayTask, jobs: Jobs, key: int) -> ReplayCalls:
@@ -39,7 +44,7 @@ def make_tensor_calls(task: ReplayTask, jobs: Jobs, key: int) -> ReplayCalls:
         optimizer=_select_rule(calls.optimizer, _OPTIMIZER_OUTPUTS),
         correction=calls.correction and _select_rule(calls.correction, _CORRECTION_OUTPUTS),
         encoder=parts.encoder and _make_encoder(parts.encoder),
-        download=encoders.publish_model,
+        download=calls.download and _select_rule(calls.download, _DOWNLOAD_OUTPUTS),
     )
     if not isinstance(work, Estimator):
         return calls
@@ -50,7 +55,10 @@ def make_tensor_calls(task: ReplayTask, jobs: Jobs, key: int) -> ReplayCalls:
 
 
 def _select_rule(kernel: Callable, outputs: tuple[int, ...]) -> Callable[..., None]:
-    return RULES.get(kernel) or partial(_call_on_host, kernel, outputs)
+    rule, on_host = RULES.get(kernel), partial(_call_on_host, kernel, outputs)
+    if rule and kernel in FASTER_ON_CPU:
+        return lambda first, g, *others: (on_host if g.is_cpu else rule)(first, g, *others)
+    return rule or on_host
 
 
 def _call_on_host(kernel: Callable, outputs: tuple[int, ...], *arguments: Any) -> None:

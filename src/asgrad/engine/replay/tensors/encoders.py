@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -12,6 +12,7 @@ from torch import Tensor
 
 from asgrad.engine.replay.tensors.wire_formats import round_to_format
 from asgrad.methods.parts.encoders import Clip, Int8, PrivateMomentum, TopK
+from asgrad.methods.parts.encoders.download_compression import publish_model
 from asgrad.methods.parts.encoders.private_momentum import _NESTEROV
 from asgrad.methods.parts.encoders.sparse import n_kept
 from asgrad.methods.parts.encoders.top_k import _PER_TENSOR
@@ -19,20 +20,17 @@ from asgrad.methods.parts.encoders.top_k import _PER_TENSOR
 _NORM_CHUNK = 1 << 18  # on a CPU, the rounding error of a norm grows with its length
 
 
-def clip_norm(parts: Sequence[Tensor], threshold: float) -> None:
-    """Scale the vector that consists of `parts` down to a norm of at most `threshold`."""
-    chunks = parts
-    if parts[0].is_cpu and any(part.numel() > _NORM_CHUNK for part in parts):
-        chunks = [chunk for part in parts for chunk in part.reshape(-1).split(_NORM_CHUNK)]
-    whole = chunks[0] if len(chunks) == 1 else torch.stack(torch._foreach_norm(chunks))
-    excess = torch.linalg.vector_norm(whole).div_(threshold).clamp_(min=1.0)
-    if not (excess.is_cpu and excess.item() == 1):
-        for part in parts:
-            part.div_(excess)
-
-
 def _clip(parameters: np.ndarray, g: Tensor, *_: Any) -> None:
-    clip_norm([g], parameters.item(0))
+    threshold = parameters.item(0)
+    if not g.is_cpu:  # the squares of float32 may overflow, but MPS has no other type
+        norm = torch.linalg.vector_norm(g, dtype=torch.float64 if g.is_cuda else None)
+        g.div_(norm.div_(threshold).clamp_(min=1.0))
+        return
+    norms = [torch.linalg.vector_norm(chunk).item() for chunk in g.split(_NORM_CHUNK)]
+    if (norm := math.hypot(*norms)) == math.inf:
+        norm = torch.linalg.vector_norm(g, dtype=torch.float64).item()
+    if norm > threshold:
+        g.mul_(threshold / norm)
 
 
 def _add_momentum(
@@ -70,8 +68,8 @@ def _round(parameters: np.ndarray, g: Tensor, *_: Any) -> None:
     round_to_format(int(parameters[0]), g)
 
 
-def publish_model(format: int, x: Tensor, x_new: Tensor, residual: Tensor, payload: Any) -> None:
-    """Round a server step as `download_compression.publish_model` does, without a `payload`."""
+def _publish(format: int, x: Tensor, x_new: Tensor, residual: Tensor, payload: Any) -> None:
+    """Round a server step as `publish_model` does, without a `payload`."""
     x_new.copy_(residual.add_(x_new.sub_(x)))
     round_to_format(format, x_new)
     residual.sub_(x_new)
@@ -82,5 +80,6 @@ RULES: dict[Any, Callable[..., None]] = {
     Clip.kernel: _clip,
     PrivateMomentum.kernel: _add_momentum,
     TopK.kernel: _keep_largest,
+    publish_model: _publish,
     Int8.kernel: _round,  # all wire formats share this kernel
 }

@@ -30,7 +30,9 @@ from asgrad.problems.torch.flat_module import as_array
 from asgrad.problems.torch.model_pool import ModelPool, borrow_models
 from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.resident_model import is_out_of_memory
+from asgrad.problems.torch.transfers import measure_memory
 
+_MAX_SHARE = 0.75  # of a device's memory
 _ON_DEVICE = (
     *("models", "gradient", "direction", "version_sum", "table", "table_sum", "encoder_memory"),
     *("download_residual", "download_base"),
@@ -80,7 +82,7 @@ class TensorTask(ReplayTask):
         # Raised here, so that no traceback keeps the tensors of the run alive.
         raise AsgradError(
             f"replay: the device {self.problem.device} ran out of memory; free some and resume, or "
-            "use fewer threads or workers, a smaller batch or evaluation_batch, or "
+            "start again with fewer workers, a smaller batch or evaluation_batch, or "
             "torch_steps=False."
         )
 
@@ -146,8 +148,13 @@ class TensorTask(ReplayTask):
         return models if isinstance(models, np.ndarray) else as_array(models)
 
 
-def make_tensor_task(task: ReplayTask, has_score: bool) -> TensorTask:
-    """Return the form of `task` that runs on tensors."""
+def make_tensor_task(task: ReplayTask, has_score: bool) -> ReplayTask:
+    """Return the form of `task` that runs on tensors, unless that is a default and cannot fit."""
+    problem: Any = task.problem
+    if problem._adopts_steps and problem._is_on_accelerator:
+        limit = _MAX_SHARE * measure_memory(problem.device)[1]
+        if task.count_bytes(1) > limit:
+            return task
     arguments = {item.name: getattr(task, item.name) for item in fields(task) if item.init}
     params = task.params
     arguments["params"] = params._replace(
