@@ -40,7 +40,7 @@ class RowRanges:
 
         At least `gap` unused rows lie between the two, so that windows share no token.
         """
-        blocks = []
+        blocks: list[tuple[int, int]] = []
         for first, size in zip(self.firsts, self.sizes, strict=True):
             count = np.clip(fraction * size // max(1, _MIN_BLOCK * gap), 1, max_blocks)
             blocks += pairwise(first + np.linspace(0, size, int(count) + 1).astype(np.int64))

@@ -68,13 +68,13 @@ class TokenWindows(Dataset):  # type: ignore[misc]
         is_file = isinstance(root, np.memmap) and isinstance(root.base, mmap.mmap)
         mapped: Any = root
         if not (is_file and mapped.filename and mapped.mode != "c" and tokens.flags.c_contiguous):
-            return vars(self)
+            return self.__dict__
         offset = mapped.offset + tokens.ctypes.data - root.ctypes.data
         return vars(self) | {"tokens": (mapped.filename, tokens.dtype, "r", offset, tokens.shape)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the state, and open a memory map again."""
-        vars(self).update(state)
+        self.__dict__.update(state)
         if isinstance(state["tokens"], tuple):
             self.tokens = np.asarray(np.memmap(*state["tokens"]))
 
