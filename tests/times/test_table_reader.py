@@ -369,19 +369,32 @@ def test_reading_does_not_import_pandas(tmp_path):
 @pytest.mark.parametrize(
     ("name", "seconds"),
     [("latency_ms_mean", 0.12), ("timing_us/step", 12e-5), ("time_ms_min", 0.12), ("min_time", 120),
-     ("train/sec_per_step", 120), ("us_latency", 120)],
+     ("train/sec_per_step", 120), ("us_latency", 120), ("hours_spent", 432_000),
+     ("minutes_elapsed", 7200), ("usec_total", 12e-5), ("time_per_h100", 120)],
 )  # fmt: skip
 def test_unit_inside_a_name(read, name, seconds):
     assert read(f"rank,{name}\n0,120\n", seconds=name) == {"0": [seconds]}
 
 
-def test_min_may_be_minutes_or_a_minimum(read):
+@pytest.mark.parametrize("name", ["duration_min", "min_per_epoch", "min/epoch"])
+def test_min_may_be_minutes_or_a_minimum(read, name):
     with pytest.raises(AsgradError, match="may be in min; give its unit"):
-        read("rank,duration_min\n0,2\n", seconds="duration_min")
-    assert read("rank,duration_min\n0,2\n", seconds="duration_min", unit="min") == {"0": [120]}
+        read(f"rank,{name}\n0,2\n", seconds=name)
+    assert read(f"rank,{name}\n0,2\n", seconds=name, unit="min") == {"0": [120]}
 
 
-@pytest.mark.parametrize("name", ["tokens_per_second_per_gpu", "samples/sec/gpu", "it/s (mean)"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "tokens_per_second_per_gpu",
+        "samples/sec/gpu",
+        "it/s (mean)",
+        "images_per_sec_train",
+        "tok/s_train",
+        "steps_per_ms",
+        "tokensPerSecondGlobal",
+    ],
+)
 def test_rate_with_further_words_is_an_error(read, name):
     with pytest.raises(AsgradError, match="is a rate"):
         read(f"rank,{name}\n0,120\n", seconds=name)
@@ -397,6 +410,12 @@ def test_unfinished_jobs_are_skipped(read, is_parquet):
     text = "\n".join(map("|".join, [log, *zip(*log.values(), strict=True)]))
     found = read(log if is_parquet else text, note="skipped 3 jobs whose 'State' is")
     assert list(found.items()) == [("n2", [60]), ("n10", [120])]
+
+
+def test_states_of_other_schedulers(read):
+    states = ["no_failure", "Terminated", "Interrupted", "EVICT", "KILL", "PRUNED", "in_progress"]
+    rows = "".join(f"a,{state},{seconds}\n" for seconds, state in enumerate(states, 1))
+    assert read(f"node,status,seconds\n{rows}", note="skipped 5 jobs") == {"a": [1, 2]}
 
 
 def test_stored_reading_keeps_its_jobs_and_order(tmp_path):

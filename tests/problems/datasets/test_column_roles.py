@@ -268,7 +268,9 @@ def test_identifier_in_any_spelling_is_dropped(name):
     assert load(table, label="y").columns == KEPT
 
 
-@pytest.mark.parametrize("name", ["idle", "humid", "grid_no", "Ideal"])
+@pytest.mark.parametrize(
+    "name", ["idle", "humid", "grid_no", "Ideal", "id_score", "ID mm", "idDistance", "id_age_days"]
+)
 def test_name_that_only_contains_id_is_a_feature(name):
     assert name in load(NOISE.assign(**{name: 1000 + 7 * ROWS}), label="y").columns
 
@@ -290,3 +292,9 @@ def test_compact_dates_are_dropped(form):
 def test_variants_with_a_number_are_categories(variants):
     columns = load(NOISE.assign(engine=np.resize(variants, N)), label="y").columns
     assert set(columns) == {*KEPT, *(f"engine={variant}" for variant in variants)}
+
+
+def test_amounts_in_many_currencies_are_no_variants(error_line):
+    currencies = np.resize(["USD", "EUR", "GBP", "CHF", "JPY", "SEK"], N)
+    table = NOISE.assign(cost=[f"{1.25 * i:.2f} {name}" for i, name in enumerate(currencies)])
+    assert "column 'cost'" in error_line(lambda: load(table, label="y"))

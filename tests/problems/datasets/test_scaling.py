@@ -112,6 +112,19 @@ def test_shifted_or_inverted_images_are_an_error(training, test):
         build(training, test[100:])
 
 
+def test_later_part_of_a_trend_passes():
+    prices = 100 + np.arange(139) + np.random.default_rng(0).normal(size=139)
+    windows = np.lib.stride_tricks.sliding_window_view(prices, 20).copy()
+    problem = build(windows, windows[100:], Perceptron)
+    assert problem.test_features.toarray() * problem.divisor == pytest.approx(windows[100:])
+
+
+@pytest.mark.parametrize("noise", [0.05, 0.2])
+def test_noisy_test_images_pass(noise):
+    noisy = np.random.default_rng(0).normal(IMAGES[100:] / 16, noise)
+    assert np.array_equal(build(IMAGES / 16, noisy).test_features.toarray(), noisy.reshape(20, -1))
+
+
 def test_any_single_class_passes():
     for digit in range(10):
         images = load_digits().images[load_digits().target == digit] / 8 - 1

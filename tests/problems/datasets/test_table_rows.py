@@ -323,6 +323,13 @@ def test_single_house_in_average_condition_is_data(save, place):
     assert read(save([HEADER, *rows])).labels.tolist() == VALUES[:, 2].tolist()
 
 
+def test_weighted_average_below_distinct_names_is_a_doubt(save):
+    rows = [[f"land {i}", *row] for i, row in enumerate(VALUES.tolist())]
+    average = np.average(VALUES, axis=0, weights=VALUES[:, 0].argsort().argsort() ** 4)
+    with pytest.raises(ValueError, match="Average"):
+        read(save([HEADER, *rows, ["Average", *average.round(2).tolist()]]))
+
+
 @pytest.mark.parametrize("text", ["", "Total Recall"])
 def test_small_integers_at_their_means_are_data(save, text):
     rows = [[("late", "")[i % 2], 1 + i % 5, 2 + i % 3, 1 + i % 7] for i in range(30)]

@@ -52,7 +52,8 @@ def split_unit(title: str) -> tuple[str, Decimal | None]:
 
 def find_units(title: str) -> list[str]:
     """Return the words for units in a name such as "latency_ms_mean", unlike "min_time"."""
-    return re.findall(rf"(?:^(?!min|us|h)|_)({'|'.join(UNITS)})(?=_|$)", _join_words(title))
+    start = r"^(?!(?:min|us|h)_(?!per_|step$|epoch$))"
+    return re.findall(rf"(?:{start}|_)({'|'.join(UNITS)})(?=_|$)", _join_words(title))
 
 
 def _join_words(title: str) -> str:

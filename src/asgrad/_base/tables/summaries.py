@@ -193,11 +193,12 @@ class _Table:
             return False
         is_beside = row - 1 in proven or row + 1 in proven
         is_complete = not any(np.isnan(column[row]) for column in self._numbers)
-        if re.fullmatch(_CENTER, word, re.IGNORECASE) and is_complete and not is_beside:
+        texts = (c for c in self._labels if c.is_text and c.cells[c.codes[row]] == word)
+        is_category = is_complete and any(np.bincount(c.codes).max() > 1 for c in texts)
+        if re.fullmatch(_CENTER, word, re.IGNORECASE) and is_category and not is_beside:
             # A row whose numbers are far from the means belongs to the category "Average".
             gaps = [abs(x[row] - np.nanmean(x)) / np.nanstd(x) for x in self._evidence]
-            is_central = self._is_at_end(row, proven) and np.nanmax([0, *gaps]) < _NEAR_MEAN
-            return bool(is_central or word not in self._get_texts(row))
+            return bool(self._is_at_end(row, proven) and np.nanmax([0, *gaps]) < _NEAR_MEAN)
         return names_aggregate(word) or is_beside or self._is_at_end(row, proven)
 
     def is_footer(self, row: int, word: str, proven: dict[int, str]) -> bool:

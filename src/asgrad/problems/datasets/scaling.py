@@ -146,8 +146,10 @@ def _is_shifted(found: Scale, trained: Scale) -> bool:
         return False
     (low, middle, high), typical = np.array(trained.levels), np.array(found.levels[1])
     is_dark = trained.low <= found.low and found.high < trained.high and typical[0] < middle[0]
-    shift = np.maximum(low - typical, typical - high).max()
-    return bool(shift > _MAX_SHIFT * middle[1] > 0 and not is_dark)
+    margin = np.maximum(_MAX_SHIFT * middle[1], (high - low) / 2)  # a trend continues
+    below = margin * [1, 1, _CLEAR_RATIO]  # added noise lowers the minima
+    is_outside = ((typical < low - below) | (typical > high + margin)).any()
+    return bool(is_outside and middle[1] > 0 and not is_dark)
 
 
 def _needs_scaling(data: Dataset) -> bool:
