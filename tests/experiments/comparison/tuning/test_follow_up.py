@@ -382,14 +382,24 @@ def test_noise_is_no_stall(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("heterogeneity", "misses"), [(0.0, ["too slow"]), (3.0, ["stalls", "gets worse"])]
+    ("dim", "heterogeneity", "seed", "miss"),
+    [(3, 0.0, 43, "too slow"), (8, 0.0, 67, "too slow"), (3, 0.6, 71, "stalls")],
 )
-def test_only_a_bias_is_a_stall_under_strong_noise(heterogeneity, misses):
+def test_only_a_bias_is_a_stall_under_strong_noise(dim, heterogeneity, seed, miss):
     """With equal data, `pure` is unbiased, and a small learning rate reaches any target."""
-    options = {"n_workers": 3, "noise": 1.0, "heterogeneity": heterogeneity, "seed": 5}
-    problem = ag.problems.Quadratic([0.5, 0.7, 1.0], **options)
+    options = {"n_workers": 3, "noise": 1.0, "heterogeneity": heterogeneity, "seed": seed}
+    problem = ag.problems.Quadratic(np.linspace(0.5, 1, dim), **options)
     run = ag.compare(problem, "linear", "pure", target=0.03, until_time=200, seeds=6, threads=1)
-    assert run.outcomes()[0].miss in misses
+    assert run.outcomes()[0].miss == miss
+
+
+@pytest.mark.slow
+def test_approach_to_a_bias_is_no_fluctuation():
+    problem = ag.problems.Quadratic(
+        np.linspace(0.5, 1, 6), n_workers=3, heterogeneity=0.3, seed=206
+    )
+    run = ag.compare(problem, "linear", "pure", target=0.03, until_time=30, seeds=6, threads=1)
+    assert run.outcomes()[0].miss == "stalls"
 
 
 def test_grid_of_adam_does_not_depend_on_the_scale_of_the_loss():
