@@ -40,6 +40,7 @@ def main():
     on_cpu = recipes.make_pair("cpu")[0]
     for recipe in "pure+clip+rand-k:0.5", "pure+s-mfac:window=3,damping=1", *recipes.ON_HOST[-3:]:
         recipes.assert_same_model(recipe, on_cpu, problem, steps=3)
+    recipes.assert_clips_huge_gradient("gpu")
     print(json.dumps(found))
 
 
