@@ -1,5 +1,6 @@
 """Stored runs of a served training script, or of a Flower app, replay and resume."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -13,6 +14,16 @@ from compat.stored_files import assert_same
 from training.workers.loopback import run_isolated
 
 pytestmark = [pytest.mark.slow, pytest.mark.compat]
+_LAUNCH = """
+import pathlib, sys
+from asgrad.cli import main
+sys.argv, code = {argv!r}, 0
+try:
+    main()
+except SystemExit as error:
+    code = error.code or 0
+pathlib.Path({path!r}).write_text(str(code))
+"""
 
 
 def assert_continues(name, before, steps):
@@ -28,8 +39,12 @@ def test_served_run_resumes(name, entry, tmp_path):
     before, steps = ag.Trace.load(f"{name}/trace"), entry["steps"] + 3
     script = shutil.copy(Path(__file__).with_name("own_loop.py"), ".")
     argv = ["asgrad", "launch", "--resume", name, "--steps", str(steps), script]
-    code = f"import sys; from asgrad.cli import main; sys.argv = {argv!r}; main()"
+    code = _LAUNCH.format(argv=argv, path=str(tmp_path / "exit"))
     assert not run_isolated(code, tmp_path), "launch started Ray's dashboard"
+    # The first worker may take all three steps before the other one has sent an update.
+    status = json.loads(Path(name, "status.json").read_text())
+    is_missing = status["state"] == "missing data"
+    assert (tmp_path / "exit").read_text() == str(int(is_missing))
     assert_continues(name, before, steps)
 
 
