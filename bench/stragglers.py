@@ -1,4 +1,4 @@
-"""The straggler experiment of docs/reference/benchmarks.md, on real threads.
+"""Five methods on real threads, of which one is a straggler.
 
 python -m bench.stragglers [--seconds 15] [--seeds 3] [--equal] [--figure FILE]
 
@@ -65,7 +65,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=15.0, help="run length (default: 15)")
     parser.add_argument("--seeds", type=int, default=3, help="runs per method (default: 3)")
     parser.add_argument("--equal", action="store_true", help="run without a straggler")
-    parser.add_argument("--figure", default="docs/images/stragglers.png", help="output image")
+    parser.add_argument("--figure", default="stragglers.png", help="output image")
     args = parser.parse_args()
     print(f"Processor: {describe_processor()}")
     slow = FAST if args.equal else SLOW

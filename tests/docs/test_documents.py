@@ -238,10 +238,10 @@ def test_architecture_lists_every_package():
 
 
 @pytest.mark.slow
-def test_median_of_the_federated_guide_matches_numpy():
-    blocks = read_blocks(ROOT / "docs/guide/federated.md")
+def test_median_aggregator_matches_numpy():
+    blocks = read_blocks(ROOT / "tests/docs/programs/aggregators.md")
     code = next(block.code for block in blocks if "class Median" in block.code)
-    exec(compile(code, "federated", "exec", dont_inherit=True), classes := {"__name__": "example"})
+    exec(compile(code, "median", "exec", dont_inherit=True), classes := {"__name__": "example"})
     rng = np.random.default_rng(0)
     a, b, owners = rng.normal(size=(30, 4)), rng.normal(size=30), np.repeat(range(3), [5, 10, 15])
     problem = ag.problems.LeastSquares((a, b), split=owners, batch=None, regularization=0.0)

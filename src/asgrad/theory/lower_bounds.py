@@ -90,6 +90,7 @@ def time_lower_bound(
     | convex | min_m H_m (√L R_0/√ε + σ² R_0²/(m ε²)) | τ_n √L R_0/√ε + mean(τ) σ² R_0²/(n ε²) |
     | strongly-convex | min_m H_m (√(L/μ) + σ²/(m ε μ)) | τ_n √(L/μ) + mean(τ) σ²/(n ε μ) |
 
+    H_m is the harmonic mean of the m shortest times per gradient, and τ_n is the longest time.
     The last row omits logarithmic factors. Rennala and Ringmaster attain the non-convex bound for
     IID data, and Malenia and Ringleader the one for non-IID data.
 

@@ -16,7 +16,8 @@ class Memory(Condition):
     """The workers are threads, which take time to read and write one shared model.
 
     With `locked`, `assm` and `leashed`, the threads contend for the model. Every other method pays
-    one read and one write per job, without contention.
+    one read and one write per job, without contention, which is generous to `sync`. Each simulated
+    thread has its own processor.
 
     Parameters
     ----------
@@ -25,6 +26,15 @@ class Memory(Condition):
         decides the result.
     read : float >= 0, optional
         Seconds to copy the model. Defaults to `write`.
+
+    Notes
+    -----
+    To choose `write`, time one update ``x -= lr * g`` and one gradient of your model. If a
+    simulated gradient takes one second, `write` is the ratio of those two times. The schemes begin
+    to differ as the number of threads times `write` approaches 1. This command compares them::
+
+        asgrad compare --methods hogwild,locked,leashed,sync --workers 64 --split shared \\
+            --times gamma:scale=1,k=16+memory:write=0.05 --no-tune-momentum
     """
 
     write: float | None = None
@@ -39,7 +49,7 @@ class Memory(Condition):
         if self.write is None:
             raise AsgradError(
                 "Memory: write is required: the seconds that applying one gradient takes, as in "
-                "memory:write=0.05. See docs/guide/without-a-server.md for how to choose it."
+                "memory:write=0.05. See help(ag.times.Memory) for how to choose it."
             )
         check_positive("Memory", "write", self.write)
 

@@ -46,7 +46,8 @@ class FromRates(Measured):
     start : {"", "first", "random"}
         Where a run enters the log. With "random", each seed draws a point for each worker, at the
         same share of its logs for both directions. The default is the first row, with a warning if
-        that can bias a comparison.
+        that can bias a comparison. Use "first" if the workers were recorded together and share
+        their bad periods.
     """
 
     path: str = ""

@@ -19,7 +19,7 @@ from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.sweeps.folder import SWEEP, open_sweep
 from cli.helpers import asgrad, get_error
 
-GUIDE = Path(__file__).parents[3] / "docs/guide/sweeps.md"
+GUIDE = Path(__file__).parents[3] / "docs/reference/studies.md"
 CONFIG = """\
 methods = ["sync", "pure"]
 split = "shared"

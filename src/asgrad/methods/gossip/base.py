@@ -79,6 +79,9 @@ class Gossip(AnyMethod):
     """Base class of decentralized methods.
 
     A subclass is a frozen dataclass that defines `rule`; see `rule_type` for its signature.
+    By default, a worker sends its model before it has the gradient. With ``sends_last = True``,
+    `rule` runs first. `n_own` declares the number of state vectors, and ``fault_tolerant = True``
+    lets the others continue after a worker fails.
 
     Examples
     --------
@@ -110,6 +113,11 @@ class Gossip(AnyMethod):
 
     Notes
     -----
+    In simulation, a worker starts its next round when it has its gradient and its neighbors'
+    messages. Its messages share its link, so an exchange takes latency + neighbors × bytes /
+    bandwidth. For `defacto`, the neighbors are a worker's children in the tree, and `ad-psgd` has
+    one at a time.
+
     If the rounds continue without a worker, each neighbor adds that worker's weight to its own, so
     W stays symmetric and doubly stochastic. `trace.absences` records which workers were offline.
 

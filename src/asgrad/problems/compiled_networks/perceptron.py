@@ -97,6 +97,11 @@ class Perceptron(DatasetProblem):
     AsgradError
         If the data, the labels or a parameter are invalid.
 
+    Notes
+    -----
+    To start from a PyTorch module of Linear and ReLU layers, pass
+    ``x0=torch.cat([p.detach().t().flatten() for p in module.parameters()]).numpy()``.
+
     Examples
     --------
     >>> Perceptron("digits", hidden=(32,), n_workers=4).dim

@@ -29,7 +29,8 @@ class Scheduler:
     """Layer-wise gradient averaging across processes, with an elastic rule for when to wait.
 
     It replaces `DistributedDataParallel`. Create it once, after initializing `torch.distributed`;
-    the training loop stays unchanged.
+    the training loop stays unchanged. Launch the script with `torchrun`. Expect little gain on one
+    machine, where communication is almost free.
 
     A layer's all-reduce starts as soon as its gradient is complete. The layer is updated after the
     average arrives, just before its next forward pass, which waits as long as the rule requires.
@@ -44,6 +45,7 @@ class Scheduler:
       they see the layers as that pass used them; a forward pass whose outputs were discarded blocks
       nothing.
     - Call `drain` before you read or modify parameters directly, unless beta = 1.
+    - Layers are updated during the forward pass, so compute parameter penalties after it.
     - To accumulate gradients, run all but the last backward pass of a step under `no_sync`.
     - A missing gradient counts as zero. A parameter with no gradient in any process is not updated.
     - Buffers, such as BatchNorm statistics, are local until `finish` broadcasts those of process 0.

@@ -163,6 +163,9 @@ class Muon(Optimizer):
     without tensor shapes, such as linear models. The step's length does not shrink near a minimum,
     so combine Muon with a schedule for high accuracy.
 
+    Without `torch_steps`, the orthogonalization runs on one CPU core, and can cost far more than a
+    gradient. The two values of `rule` give clearly different iterates.
+
     Examples
     --------
     This model is a vector, so the step is the gradient divided by its norm, 5.
