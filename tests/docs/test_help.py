@@ -51,7 +51,7 @@ def test_examples_precede_the_parameters():
     assert list_without_example(DOCUMENTED) == []
 
 
-@pytest.mark.parametrize("cls", COMPONENTS)
+@pytest.mark.parametrize("cls", [cls for cls in COMPONENTS if cls is not ag.optimizers.Torch])
 def test_string_equals_python_form(cls):
     ((code, spec),) = re.findall(r'>>> \w+ = (ag\..*)  # or "(.*)"', cls.__doc__)
     component = eval(code)

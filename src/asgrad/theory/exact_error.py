@@ -16,7 +16,6 @@ from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.methods.parts.optimizers import SGD, HeavyBall, Nesterov
 from asgrad.methods.parts.stepsizes.base import compute_factors, get_observer
 from asgrad.methods.parts.work.base import has_local_optimizer
-from asgrad.methods.parts.work.estimator import as_estimator
 from asgrad.methods.recipes import Parts, parse_trace_parts
 from asgrad.problems import Problem, Quadratic, Tridiagonal
 from asgrad.problems.validation import check_problem
@@ -132,7 +131,7 @@ def find_obstacle(trace: Trace, problem: Problem) -> str:
         return "it covers runs with one model, and these workers each have their own"
     parts = parse_trace_parts("expected_error", trace)
     others = [
-        parts.work if has_local_optimizer(parts.work) else as_estimator(parts.work),
+        parts.work if has_local_optimizer(parts.work) else parts.estimator,
         parts.encoder,
         parts.correction,
         None if type(parts.optimizer) in (SGD, HeavyBall, Nesterov) else parts.optimizer,

@@ -57,7 +57,7 @@ def test_table_covers_every_part_and_named_recipe():
         if title in ("method", "gossip"):
             continue
         table, table_name = (NAMED, "NAMED") if package is recipes else (ROWS, "ROWS")
-        missing = sorted(set(catalogue(package)) - {*table, *ESTIMATORS})
+        missing = sorted(set(catalogue(package)) - {*table, *ESTIMATORS, "torch"})  # no kernel
         assert not missing, (
             f"no row for {missing}: add one to {table_name} in "
             "tests/support/part_table.py with the settings to "

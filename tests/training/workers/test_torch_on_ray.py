@@ -49,6 +49,23 @@ def test_dropout_fast_convolutions_and_unequal_shards_replay_exactly(monkeypatch
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.05).models[:, 0], run.model)
 
 
+def test_own_optimizers_resume_and_replay_exactly(tmp_path):
+    def build(module, lr):
+        return torch.optim.NAdam(module.parameters(), lr)
+
+    torch.manual_seed(0)
+    data = torch.randn(64, 5), torch.randint(2, (64,))
+    problem = TorchProblem(nn.Linear(5, 2), nn.functional.cross_entropy, data, n_workers=2, batch=4)
+    clients = ag.Clients(optimizer=build, steps=3, schedule="cosine:length=30", accumulate=2)
+    recipe = "pure", clients, ag.optimizers.Torch(build, clip=1.0)
+    options = {"workers": ag.Ray(wait_timeout=600.0), "checkpoints": ag.Checkpoints(tmp_path)}
+    ag.train(problem, recipe, 0.05, steps=10, **options)
+    run = ag.train(problem, recipe, 0.05, steps=20, resume=True, **options)
+    assert not run.failures
+    assert not run.trace.jobs.fresh.any()
+    np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.05).models[:, 0], run.model)
+
+
 @pytest.mark.soak
 def test_actors_open_their_own_datasets(tmp_path):
     """Each factory call records its process ID. Payloads are compressed and may be dropped."""

@@ -109,11 +109,12 @@ class EstimatorJobs:
             self._encode(column, worker, draw, key, state, scratch)
 
     def replay_job(
-        self, plan: Plan, params: object, buffers: ReplayBuffers, key: int, row: int, g: np.ndarray
+        self, plan: Plan, params: Any, buffers: ReplayBuffers, key: int, row: int, g: np.ndarray
     ) -> None:
         """Write the message of a row of the plan to `g`, for every lane."""
         views = self._views
         if buffers.models is not views.models:
+            views.starts = params.starts
             views.bind(plan, buffers)
         _, worker, draw = stream = key, views.worker[row], views.draw[row]
         for lane in views.lanes:
@@ -216,7 +217,7 @@ class _Views:
     """
 
     def __init__(self, hooks: HookRunner, starts: bool):
-        self._hooks, self._has_sent, self._starts = hooks, bool(hooks.layouts.sent.arrays), starts
+        self._hooks, self._has_sent, self.starts = hooks, bool(hooks.layouts.sent.arrays), starts
         self.plan: Plan | None = None
         self.models: np.ndarray | None = None
 
@@ -232,7 +233,7 @@ class _Views:
         """Return the attributes of the job in a row of the plan."""
         step = self.read_step[row]
         slot = self.slot[step]
-        x = (lane.sent if self._starts else lane.models)[slot]
+        x = (lane.sent if self.starts else lane.models)[slot]
         sent = lane.sent[slot] if self._has_sent else _NO_STATE
         return self._hooks.make_job(
             x, sent, step, self.worker[row], self.work[row], self.gammas[lane.number]

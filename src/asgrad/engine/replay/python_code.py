@@ -28,7 +28,7 @@ from asgrad.engine.replay.loop import (
 from asgrad.engine.replay.plan import Plan
 from asgrad.kernels import entry_point, inlined, is_builtin
 from asgrad.methods.parts.optimizers.sgd import _sgd
-from asgrad.methods.parts.work import Aggregator, Estimator
+from asgrad.methods.parts.work.aggregator import computes_jobs
 from asgrad.methods.recipes import Parts
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.problems.kernel_signatures import gradient_type
@@ -59,7 +59,7 @@ def select_loop(task: _Task, calls: ReplayCalls, key: int) -> tuple[Callable, Re
     problem, dtype, gradient = task.problem, task.dtype, calls.gradient
     if not (_can_compile(task, calls) and _is_worth_compiling(task)):
         calls = make_python_calls(calls, dtype)
-        return replay_loop, calls._replace(**_make_hooks(task, gradient, key))
+        return replay_loop, calls._replace(**make_hooks(task, gradient, key))
     if not isinstance(problem, CompiledProblem):
         calls = calls._replace(gradient=python_gradient)
     elif is_builtin(gradient):
@@ -67,7 +67,7 @@ def select_loop(task: _Task, calls: ReplayCalls, key: int) -> tuple[Callable, Re
     if calls.optimizer is _sgd and problem.dim <= _MAX_SCALAR_DIM:
         calls = calls._replace(optimizer=_scalar_sgd)
     calls = bind_calls(calls, dtype)
-    return _CallbackLoop(task, _make_hooks(task, gradient, key)), calls
+    return _CallbackLoop(task, make_hooks(task, gradient, key)), calls
 
 
 def expect_gradients(n_gradients: float) -> None:
@@ -99,13 +99,13 @@ def _is_worth_compiling(task: _Task) -> bool:
     return _n_gradients > _MAX_INTERPRETED
 
 
-def _make_hooks(task: _Task, gradient: Callable, key: int) -> dict[str, Callable]:
+def make_hooks(task: _Task, gradient: Callable, key: int) -> dict[str, Callable]:
     """Return the fields of `ReplayCalls` that run the recipe's estimator, if it has one."""
     parts, work = task.parts, task.parts.work
-    if not isinstance(work, Estimator):
+    if parts.estimator is None:
         return {}
-    hooks = make_server_calls(work, task.problem, parts.correction, key)
-    if not isinstance(work, Aggregator):
+    hooks = make_server_calls(parts.estimator, task.problem, parts.correction, key)
+    if computes_jobs(work):
         jobs = EstimatorJobs(work, task.problem, task.packed, parts.encoder, gradient)
         hooks["job"] = jobs.replay_job
     return hooks

@@ -21,7 +21,6 @@ from asgrad.kernels import jitable, noinline
 from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.methods.parts.encoders import PrivateMomentum
 from asgrad.methods.parts.optimizers import SGD, Adam, AMSGrad, DelayedNesterov, HeavyBall, Nesterov
-from asgrad.methods.parts.work import Estimator
 from asgrad.methods.recipes import Parts
 
 FLUSH_PERIOD = 32  # steps of the server, or gradients of a worker
@@ -40,7 +39,7 @@ def can_flush_optimizer(parts: Parts) -> bool:
 
 def can_flush_encoder(parts: Parts) -> bool:
     """Return True if the state of each worker is momentum that may be flushed."""
-    if parts.correction or parts.download or isinstance(parts.work, Estimator):
+    if parts.correction or parts.download or parts.estimator is not None:
         return False
     is_plain = type(parts.optimizer) is SGD and not parts.optimizer.weight_decay
     return is_plain and type(parts.encoder) is PrivateMomentum

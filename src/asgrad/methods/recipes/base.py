@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, Self
@@ -27,18 +28,25 @@ from asgrad.methods.parts.encoders import Download, Encoder
 from asgrad.methods.parts.encoders.base import Shapes
 from asgrad.methods.parts.encoders.chained import chain_stages, replace_stage
 from asgrad.methods.parts.encoders.default_feedback import without_default_feedback
-from asgrad.methods.parts.optimizers import SGD, Optimizer
+from asgrad.methods.parts.optimizers import SGD, Optimizer, Torch
 from asgrad.methods.parts.schedules import Schedule
 from asgrad.methods.parts.stepsizes import Constant, Stepsize
-from asgrad.methods.parts.work import Estimator, Work
+from asgrad.methods.parts.work import Aggregator, Estimator, Work
+from asgrad.methods.parts.work.aggregator import check_inner_work
 from asgrad.methods.parts.work.estimator import (
+    as_estimator,
     bind_workers,
     check_estimator,
     count_sent_values,
     get_upload_sizes,
     reject_estimator,
 )
-from asgrad.methods.parts.work.local_options import has_epochs
+from asgrad.methods.parts.work.local_options import (
+    InnerOptions,
+    get_build,
+    get_inner_options,
+    has_epochs,
+)
 from asgrad.methods.recipes.kernel_validation import ModelLayout, check_user_part
 from asgrad.methods.recipes.lane_validation import check_part_lanes
 from asgrad.methods.recipes.tuned_parameter import (
@@ -65,13 +73,14 @@ PART_KINDS = {
     "stepsize": PartKind("stepsize rule", Stepsize, "ag.stepsizes.Mishchenko()"),
     "schedule": PartKind("schedule", Schedule, "ag.schedules.Cosine(10_000)"),
     "work": PartKind("work", Work, "ag.work.LocalSteps(10, 0.1)"),
+    "aggregator": PartKind("aggregator", Aggregator, "a subclass of ag.Aggregator"),
     "encoder": PartKind("encoder", Encoder, "ag.encoders.Clip(1.0)"),
     "correction": PartKind("correction", Correction, "ag.corrections.DelayCompensation(0.04)"),
     "optimizer": PartKind("optimizer", Optimizer, "ag.optimizers.HeavyBall(0.9)"),
     "download": PartKind("download format", Download, "ag.encoders.Download('int8')"),
 }
 """The kinds of recipe components, keyed by field of `Parts`, in the order used in labels."""
-_OPTIONAL_PARTS = ("schedule", "work", "encoder", "correction", "download")
+_OPTIONAL_PARTS = ("schedule", "work", "aggregator", "encoder", "correction", "download")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +96,8 @@ class Parts:
     work : Work, optional
         The number of gradients per job and the local steps between them, or an `Estimator`.
         Default: one gradient.
+    aggregator : Aggregator, optional
+        The server's rule for the messages of `work`. One with its own local steps is the `work`.
     encoder : Encoder, optional
         Transforms each gradient on the worker, e.g. by compression or clipping.
     correction : Correction, optional
@@ -100,6 +111,7 @@ class Parts:
     stepsize: Stepsize = field(default_factory=Constant)
     schedule: Schedule | None = None
     work: Work | None = None
+    aggregator: Aggregator | None = None
     encoder: Encoder | None = None
     correction: Correction | None = None
     optimizer: Optimizer = field(default_factory=SGD)
@@ -121,16 +133,30 @@ class Parts:
                 f"+{label(self.encoder)}, because workers that update a local model do not "
                 "know the run's progress; remove one of them."
             )
+        if self.aggregator is not None:
+            check_estimator(self.aggregator)
+            check_inner_work(self.aggregator, self.work)
         if isinstance(self.work, Estimator):
             check_estimator(self.work)
             if self.work.worker_state:  # it may track the compression error, as EF21 and DASHA do
                 object.__setattr__(self, "encoder", without_default_feedback(self.encoder))
         if self.encoder is not None and self.encoder.twice:
             reason = "its direction replaces the sum that twice would encode; remove twice"
-            reject_estimator(label(self.encoder), self.work, reason)
+            reject_estimator(label(self.encoder), self.estimator, reason)
         if self.encoder is not None and self.encoder.local_drift:
             reason = "it chooses the models of its gradients itself; remove substitute"
-            reject_estimator(label(self.encoder), self.work, reason)
+            reject_estimator(label(self.encoder), self.estimator, reason)
+
+    @property
+    def estimator(self) -> Estimator | None:
+        """The part whose hooks run on the server, if any."""
+        return self.aggregator if self.aggregator is not None else as_estimator(self.work)
+
+    @property
+    def builds(self) -> list[Callable[..., Any]]:
+        """The user's functions that build `torch.optim` optimizers, for workers and server."""
+        on_server = self.optimizer.build if isinstance(self.optimizer, Torch) else None
+        return [build for build in (get_build(self.work), on_server) if build]
 
     @property
     def stages(self) -> list[Part]:
@@ -165,13 +191,14 @@ class Parts:
         encoder = self.encoder and self.encoder.fitted(dim, shapes).for_workers(n_workers)
         if encoder and any(stage.is_user_defined for stage in chain_stages(encoder)):
             refresh_kernels(type(encoder).kernel)  # a chain inlines the kernels of its stages
-        work = self.work
-        if isinstance(work, Estimator):
-            variance = encoder.variance(dim) if encoder else 0.0
-            work = bind_workers(work, n_workers, variance)
-        if encoder is None and optimizer is self.optimizer and work is self.work:
+        estimators: dict[str, Any] = {
+            kind: bind_workers(part, n_workers, encoder.variance(dim) if encoder else 0.0)
+            for kind in ("work", "aggregator")
+            if isinstance(part := getattr(self, kind), Estimator)
+        }
+        if encoder is None and optimizer is self.optimizer and not estimators:
             return self
-        return replace(self, work=work, encoder=encoder, optimizer=optimizer)
+        return replace(self, **estimators, encoder=encoder, optimizer=optimizer)
 
     @property
     def attributes(self) -> dict[str, str]:
@@ -196,7 +223,12 @@ class Parts:
         """Raise if `method` does not support a component of this recipe, such as its encoder."""
         if isinstance(method, Gossip):
             lacks_server = "gossip has no server to run it; use a parameter-server method"
-            reject_estimator(type(method).__name__, self.work, lacks_server)
+            reject_estimator(type(method).__name__, self.estimator, lacks_server)
+            if self.builds or get_inner_options(self.work) != InnerOptions():
+                raise AsgradError(
+                    f"{type(method).__name__}: a recipe must not have a torch.optim optimizer or "
+                    f"options for inner steps, since {lacks_server}."
+                )
         if has_epochs(self.work) and isinstance(method, LocalSGD | TimedRounds):
             raise AsgradError(
                 f"{type(method).__name__}: a recipe must not have epochs, since this method sets "
@@ -253,7 +285,7 @@ class Parts:
 
         It is 1 without momentum, and NaN if the distance depends on more than g.
         """
-        if self.download is not None or isinstance(self.work, Estimator):
+        if self.download is not None or self.estimator is not None:
             return math.nan
         return self.optimizer.total_gain * (self.encoder.total_gain if self.encoder else 1.0)
 
@@ -282,7 +314,7 @@ class Recipe(Parts):
     ----------
     method : Method
         A built-in method such as `ag.methods.Pure()`, or a user-defined one.
-    stepsize, schedule, work, encoder, correction, optimizer, download
+    stepsize, schedule, work, aggregator, encoder, correction, optimizer, download
         See `Parts`.
     named : Named, optional
         The predefined recipe that this one was built from. It affects only the label.
@@ -367,7 +399,7 @@ class Recipe(Parts):
                 return rebuilt
         old, name = find_parameter([self.method, *self.stages], name)
         new = replace_field(old, name, value)
-        kind = part_field(old) or "method"
+        kind = "aggregator" if old is self.aggregator else part_field(old) or "method"
         if kind == "encoder":
             assert self.encoder is not None
             new = replace_stage(self.encoder, old, new)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from asgrad._base.defaults import get_marked, is_default
 from asgrad._base.encoding import printable
+from asgrad._base.named_function import name_function
 from asgrad._base.notes import with_advice
 from asgrad._base.spec_parser import build_instance
 from asgrad._base.specs import format_value, get_fields, is_given, label, label_name
@@ -28,6 +29,7 @@ from asgrad.methods.gossip import Gossip
 from asgrad.methods.parts.corrections import Mixing
 from asgrad.methods.parts.work import Aggregator, LocalAdam, LocalEstimator, LocalSteps
 from asgrad.methods.parts.work.aggregator import has_open_steps, with_one_gradient
+from asgrad.methods.parts.work.inner_schedule import check_schedule
 from asgrad.methods.parts.work.local_options import (
     ADAM_DECAY,
     ADAM_OPTIONS,
@@ -45,6 +47,8 @@ from asgrad.trace import Trace
 
 PRESET_FIELDS = {"local_steps": "n", "local_stepsize": "stepsize"}
 """The parameters of the federated recipes that set fields of `LocalSteps`."""
+_INNER_OPTIONS = ("schedule", "clip", "accumulate")
+"""`LocalSteps` has them with a prefix, which leaves these names to an `Aggregator`'s fields."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +60,8 @@ class Clients:
     difference. The run's stepsize γ is the server's learning rate, or FedAsync's mixing weight.
 
     A method may set an option that is left out here. A method that cannot honor an option, or that
-    sets it to another value, is rejected.
+    sets it to another value, is rejected. A recipe can also have its own clients, as in
+    ``("sync", ag.Clients(steps=50))``.
 
     Parameters
     ----------
@@ -79,11 +84,23 @@ class Clients:
         agree for a synchronous method.
     drop_last : bool, optional
         Omit the last, incomplete minibatch of each epoch, unless it is the only one.
-    optimizer : "sgd" or "adam", optional
+    optimizer : "sgd", "adam" or callable, optional
         With "adam", each client runs `torch.optim.AdamW` and keeps its moments between jobs, as in
-        DiLoCo; see `ag.work.LocalSteps`. Default: "sgd".
+        DiLoCo; see `ag.work.LocalSteps`. On a `TorchProblem`, a function ``build(module, lr)`` may
+        return any `torch.optim` optimizer, or a list of them; see `ag.optimizers.Torch`. Each
+        client keeps its own. Default: "sgd".
     adam_decay : float in [0, 1), optional
         AdamW's β₂. Default: 0.999.
+    schedule : str or Schedule, optional
+        A built-in schedule of η, such as "cosine:warm_up=200". It follows the work of all n
+        workers: if a job's model contains W local steps, its step k has the index W/n + k. The
+        default length is W/n at the end of the run.
+    clip : float > 0, optional
+        Limit on the norm of each step's gradient, as in `torch.nn.utils.clip_grad_norm_`.
+    accumulate : int >= 1, optional
+        Minibatches per local step, which uses the mean of their gradients. Each counts as one
+        gradient in a job's time and in a budget. Epochs, `local-sgd` and `rounds` may end a job
+        with a step of fewer minibatches. Default: 1.
 
     Notes
     -----
@@ -127,16 +144,22 @@ class Clients:
     stepsize_decay: float | None = None
     decay_per: str | None = None
     drop_last: bool | None = None
-    optimizer: str | None = None
+    optimizer: str | Callable[[Any, float], Any] | None = None
     adam_decay: float | None = None
+    schedule: str | None = None
+    clip: float | None = None
+    accumulate: int | None = None
 
     def __post_init__(self) -> None:
         if self.epochs is not None and self.steps is not None:
             raise AsgradError("Clients: give either epochs or steps, got both.")
+        object.__setattr__(self, "optimizer", name_function(self.optimizer))
         for name, value in _get_options(self).items():
-            if name == "concurrency":
+            if name == "schedule":
+                object.__setattr__(self, name, check_schedule("Clients", value))
+            elif name == "concurrency":
                 check_integer("Clients", name, value, minimum=1)
-            elif name in ("epochs", "steps"):
+            elif name in ("epochs", "steps", "accumulate"):
                 check_integer("Clients", name, value, minimum=1, maximum=MAX_WORK)
             elif name == "decay_per":
                 check_choice(name, value, ("step", "trips"))
@@ -144,7 +167,7 @@ class Clients:
                 check_flag("Clients", name, value)
             elif name == "optimizer":
                 decay = ADAM_DECAY if self.adam_decay is None else self.adam_decay
-                check_optimizer("Clients", value, self.momentum or 0, decay)
+                check_optimizer("Clients", value, self.momentum or 0, decay, self.weight_decay or 0)
             elif name in ("momentum", "adam_decay"):
                 check_decay("Clients", name, value)
             else:
@@ -181,11 +204,12 @@ def merge_clients(caller: str, fixed: Clients | str, varied: Clients | str) -> C
 
 
 def apply_clients(
-    recipe: Recipe, clients: Clients | None, n_workers: int, problem: Problem | None = None
+    recipe: Recipe, clients: Clients | None, n_workers: int = 0, problem: Problem | None = None
 ) -> Recipe:
     """Return the ordinary recipe that runs `recipe` with `clients`, of which there are `n_workers`.
 
     The concurrency of a method that needs sample counts is checked only if `problem` is given.
+    Without `n_workers`, it is assumed to be lower than their number.
 
     Raises
     ------
@@ -196,13 +220,13 @@ def apply_clients(
         return recipe
     options = _get_options(clients)
     concurrency = options.pop("concurrency", None)
-    if concurrency is not None and concurrency > n_workers:
+    if concurrency is not None and concurrency > (n_workers := n_workers or 2 * concurrency):
         raise AsgradError(
             f"Clients: concurrency must be at most the number of workers, {n_workers}, got "
             f"{concurrency}."
         )
     if (options.pop("decay_per", None) or _get_default_unit(recipe, clients)) == "trips":
-        if concurrency is None and recipe.method.needs_sample_counts:
+        if concurrency is None and (recipe.method.needs_sample_counts or not n_workers):
             raise AsgradError(
                 f"Clients: decay_per='trips' needs a concurrency for {recipe.label}, whose first "
                 "jobs may depend on the partition; give one, or use decay_per=step."
@@ -267,6 +291,7 @@ def _set_local_work(recipe: Recipe, options: dict[str, Any]) -> Recipe:
         if "epochs" in options:
             raise AsgradError("it sets the number of local steps itself; give steps, not epochs.")
         if steps := options.pop("steps", None):
+            steps *= options.get("accumulate", 1)
             recipe = replace(recipe, method=_set_fastest_steps(recipe.method, steps), named=None)
     recipe = _with_own_work(recipe)
     work: Any = recipe.work
@@ -285,7 +310,8 @@ def _set_local_work(recipe: Recipe, options: dict[str, Any]) -> Recipe:
         if options[name] == "sgd" and name not in get_parameter_names(work):
             del options[name]
     for name, value in options.items():
-        work = _set_option(work, "n" if name == "steps" else name, value)
+        is_inner = name in _INNER_OPTIONS and isinstance(work, LocalSteps)
+        work = _set_option(work, "n" if name == "steps" else "inner_" * is_inner + name, value)
     if isinstance(work, LocalSteps):
         work = replace_field(work, "pseudo_gradient", True)
     correction = recipe.correction

@@ -55,7 +55,7 @@ def list_ignored_options(recipe: Recipe) -> list[str]:
     """Return one sentence for each option or part that `recipe` overrides or has no use for."""
     ignored = [pair for pair in _find_replaced(recipe) if pair[1] != _ONE_STEP]
     ignored += [*_find_options(recipe, _explain_ignored), *_find_unused_in_gossip(recipe)]
-    if is_builtin(type(recipe.work)):
+    if is_builtin(type(recipe.estimator)):
         ignored += _find_bypassed(recipe)
     return [
         f"{recipe.label}: {what} would be ignored, because {why}; remove or change one of them."
@@ -67,7 +67,7 @@ def list_idle_options(recipe: Recipe) -> list[str]:
     """Return one sentence for each option or part that may have an effect in similar runs."""
     idle = [pair for pair in _find_replaced(recipe) if pair[1] == _ONE_STEP]
     idle += [*_find_replaced_rule(recipe), *_find_options(recipe, _explain_idle)]
-    if not is_builtin(type(recipe.work)):  # `uses_total` can misjudge a user's code
+    if not is_builtin(type(recipe.estimator)):  # `uses_total` can misjudge a user's code
         idle += _find_bypassed(recipe)
     if isinstance(recipe.method, Gossip) and recipe.method.own_models:
         reason = f"{label_name(recipe.method)} clips only the messages between workers"
@@ -92,6 +92,8 @@ def _find_options(
 
 
 def _explain_ignored(recipe: Recipe, component: Any, name: str) -> str:
+    if component is recipe.aggregator and name in Aggregator._client_options:
+        return f"{label_name(recipe.work)} computes the jobs"
     match component, name:
         case LocalSteps() | Scaffold() | LocalEstimator(), "n" if isinstance(
             recipe.method, LocalSGD | TimedRounds
@@ -218,8 +220,8 @@ def _get_value(recipe: Recipe, kind: str, field: str) -> object:
 
 def _find_bypassed(recipe: Recipe) -> Iterator[tuple[str, str]]:
     """Yield the parts that act on a `total` which the estimator does not use, with the reason."""
-    work = recipe.work
-    if not isinstance(work, Estimator) or uses_total(work):
+    work = recipe.estimator
+    if work is None or uses_total(work):
         return
     reason = f"the direction of {label_name(work)} does not use the weighted sum of the messages"
     if not isinstance(recipe.stepsize, Constant):

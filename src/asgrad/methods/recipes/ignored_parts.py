@@ -10,6 +10,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.kernels import is_builtin
 from asgrad.methods.parts.corrections import Mixing, SampleWeights
 from asgrad.methods.parts.work import Estimator
+from asgrad.methods.parts.work.local_options import get_build
 from asgrad.methods.recipes.base import Parts, Recipe
 from asgrad.methods.recipes.ignored_options import (
     list_idle_options,
@@ -53,7 +54,9 @@ def describe_mixing_conflict(parts: Parts) -> str:
     if work.pseudo_gradient:  # the job's result already contains its stepsize
         text = f"mixing of pseudo-gradients needs local_stepsize=1, got {assumed:g}."
         return "" if assumed == 1 else text
-    if work.local_stepsize in (0, assumed) or (is_one_gradient and not work.adam):
+    if work.local_stepsize in (0, assumed) or (
+        is_one_gradient and not (work.adam or get_build(work))
+    ):
         return ""
     name = label_name(getattr(parts, "named", None) or parts.correction)
     return (
@@ -65,7 +68,7 @@ def describe_mixing_conflict(parts: Parts) -> str:
 
 def _describe_missed_correction(recipe: Recipe) -> Iterator[str]:
     """Yield a text if state can carry the weights of `receive` past the recipe's correction."""
-    work = recipe.work
+    work = recipe.estimator
     correction = recipe.correction
     is_proportional = correction is None or isinstance(correction, SampleWeights)
     if is_proportional or not isinstance(work, Estimator):

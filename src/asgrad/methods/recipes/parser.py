@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 from asgrad._base.catalog import PLUGIN_CLASSES, catalogue, exporting_package, public_name
 from asgrad._base.plugins import add_plugin_hint
@@ -30,9 +30,10 @@ from asgrad.methods.parts.encoders import Download, Encoder
 from asgrad.methods.parts.encoders.chained import combine_encoders
 from asgrad.methods.parts.encoders.default_feedback import without_default_feedback
 from asgrad.methods.parts.work import Estimator, LocalSteps
-from asgrad.methods.parts.work.aggregator import Aggregator, adopt_options
+from asgrad.methods.parts.work.aggregator import Aggregator, adopt_options, take_steps
 from asgrad.methods.parts.work.local_estimator import LocalEstimator
 from asgrad.methods.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
+from asgrad.methods.recipes.clients import Clients, apply_clients
 from asgrad.methods.recipes.name_hints import METHOD_ALIASES, unknown_component_error
 from asgrad.trace import Header
 
@@ -238,8 +239,9 @@ def kinds_by_name() -> dict[str, str]:
 def component_packages() -> dict[str, ModuleType]:
     """Return the package that exports each kind of recipe component, methods first."""
     bases: dict[str, type] = {"method": AnyMethod, "gossip": Gossip, "recipe": Named}
-    # `Download` is exported and listed with the encoders.
-    bases |= {kind.title: kind.base for kind in PART_KINDS.values() if kind.base is not Download}
+    # `Download` is exported and listed with the encoders, and `Aggregator` with the work.
+    kinds = (kind for kind in PART_KINDS.values() if kind.base not in (Download, Aggregator))
+    bases |= {kind.title: kind.base for kind in kinds}
     return {title: exporting_package(base) for title, base in bases.items()}
 
 
@@ -296,7 +298,11 @@ def _assemble(caller: str, spec: object, components: Iterable[Any]) -> Parts:
     """Combine components into a `Recipe`, or into `Parts` if there is no method."""
     head: Recipe | None = None
     parts: dict[str, Any] = {}
+    clients = []
     for index, component in enumerate(components):
+        if isinstance(component, Clients) and head is not None:
+            clients.append(component)
+            continue
         if (recipe := as_recipe(component)) is not None:
             if index:
                 raise AsgradError(
@@ -305,7 +311,7 @@ def _assemble(caller: str, spec: object, components: Iterable[Any]) -> Parts:
                 )
             head = recipe
             continue
-        name = part_field(component)
+        name = "aggregator" if isinstance(component, Aggregator) else part_field(component)
         if name is None:
             raise ArgumentTypeError(
                 f"{caller}: a recipe must be {_EXPECTED}, got {short_repr(component)}."
@@ -319,10 +325,16 @@ def _assemble(caller: str, spec: object, components: Iterable[Any]) -> Parts:
                 f"{PART_KINDS[name].title}."
             )
         parts[name] = chained or component
+    steps = parts.get("work")
+    if "aggregator" in parts and (steps is None or type(steps) is LocalSteps):
+        rule = parts.pop("aggregator")
+        parts["work"] = take_steps(rule, steps) if steps else rule
     takes_options = isinstance(parts.get("work"), Aggregator | LocalEstimator)
     if head and type(head.work) is LocalSteps and takes_options:
         parts["work"] = adopt_options(parts["work"], head.work)
     result = Parts(**parts) if head is None else replace(head, **parts)
+    for own in clients:
+        result = apply_clients(cast(Recipe, result), own)
     _warn_of_builtin_names(result)
     return result
 

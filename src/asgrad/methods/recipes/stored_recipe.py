@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from asgrad._base.component import replace_keeping
+from asgrad._base.named_function import find_functions
 from asgrad._base.private_text import is_tag
 from asgrad._base.secret_fields import hide_like, is_same_label
 from asgrad._base.specs import (
@@ -29,6 +30,7 @@ from asgrad.methods.parts.encoders.chained import chain_stages
 from asgrad.methods.parts.encoders.default_feedback import without_default_feedback
 from asgrad.methods.recipes.base import Parts, Recipe
 from asgrad.methods.recipes.clients import PRESET_FIELDS
+from asgrad.methods.recipes.inner_length import with_stored_length
 from asgrad.methods.recipes.parser import PLUS, kinds_by_name, parse_given_parts, parse_replay_parts
 from asgrad.trace import Header, Trace
 
@@ -54,7 +56,7 @@ def _parse(caller: str, trace: Trace) -> Parts:
     header = trace.header
     if trace.recipe is None:
         return parse_replay_parts(caller, None, header)
-    given = parse_given_parts(caller, trace.recipe, header)
+    given = with_stored_length(parse_given_parts(caller, trace.recipe, header), header.recipe)
     if isinstance(given, Recipe) and is_same_label(header.recipe, given.label):
         return given
     try:
@@ -99,7 +101,7 @@ def _restore_component(given: Any, text: str) -> object:
     name, _, arguments = text.partition(":")
     if given is not None and _is_same(label(given), text):
         return given
-    if given is None or is_builtin(type(given)):
+    if given is None or (is_builtin(type(given)) and not find_functions(given)):
         if name not in kinds_by_name():
             raise AsgradError(f"the given recipe lacks {name}.")
         return text

@@ -21,7 +21,8 @@ def get_typical_stepsize(parts: Parts) -> float | None:
 
 def get_declared_stepsize(parts: Parts) -> float | None:
     """Return the estimator's `typical_stepsize`, or None if it declares none."""
-    value = getattr(parts.work, "typical_stepsize", None)
+    part = parts.aggregator if getattr(parts.aggregator, "typical_stepsize", None) else parts.work
+    value = getattr(part, "typical_stepsize", None)
     if value is None:
         return None
-    return check_positive(type(parts.work).__name__, "typical_stepsize", value)
+    return check_positive(type(part).__name__, "typical_stepsize", value)

@@ -107,6 +107,13 @@ class ResidentModel:
             is_due = replica.n_gradients >= FIRST_CHECK or not problem._module.is_large
             problem._check_drift(replica, 0, is_due)
 
+    def check_if_due(self) -> None:
+        """Make the checks that end a run now, as often as the default steps do."""
+        if self._is_modified:
+            raise AsgradError(MODIFIED)
+        if self._replica.n_gradients >= self._replica.next_check:
+            self.problem._check_drift(self._replica, 0, self._replica.n_gradients >= FIRST_CHECK)
+
     def release(self) -> None:
         """Free the tensors, which a module with a reference cycle would keep in memory."""
         self._replica.release()

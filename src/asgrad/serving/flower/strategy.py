@@ -128,7 +128,7 @@ class Flower:
             check_choice("option of ag.Flower", name, _OPTIONS)
         parsed = parse_recipe("Flower", recipe)
         self.recipe: Recipe = replace(parsed, encoder=without_default_feedback(parsed.encoder))
-        reject_estimator("Flower", self.recipe.work, ESTIMATOR_REASON)
+        reject_estimator("Flower", self.recipe.estimator, ESTIMATOR_REASON)
         self.n_workers = check_worker_count("Flower", n_workers)
         self.stepsize = check_positive("Flower", "stepsize", stepsize)
         self.recipe.check_stepsize("Flower", self.stepsize)

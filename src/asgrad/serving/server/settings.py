@@ -14,7 +14,7 @@ from asgrad.methods.gossip import Gossip
 from asgrad.methods.parts.encoders import Download, Int2, Int2Z
 from asgrad.methods.parts.encoders.chained import chain_stages, replace_stage
 from asgrad.methods.parts.work.estimator import reject_estimator
-from asgrad.methods.parts.work.local_options import keeps_moments
+from asgrad.methods.parts.work.local_options import InnerOptions, get_inner_options, keeps_moments
 from asgrad.methods.recipes import AnyRecipe, Recipe, parse_recipe
 from asgrad.methods.recipes.parser import parse_label
 from asgrad.methods.timed_rounds import ServedRounds
@@ -213,11 +213,11 @@ def parse_served_recipe(recipe: AnyRecipe) -> Recipe:
             f"serve: the method must have a server, got the gossip method {parsed.method.label}; "
             "use rounds."
         )
-    reject_estimator("serve", parsed.work, "the training loop computes the jobs; use ag.train")
-    if keeps_moments(parsed.work):
+    reject_estimator("serve", parsed.estimator, "the training loop computes the jobs; use ag.train")
+    if keeps_moments(parsed.work) or get_inner_options(parsed.work) != InnerOptions():
         raise AsgradError(
             f"serve: the training loop's optimizer takes the local steps, got {parsed.label}; "
-            "remove optimizer=adam, and use AdamW in the loop."
+            "remove optimizer=adam and the inner options, and use AdamW in the loop."
         )
     if parsed.encoder is not None and parsed.encoder.local_drift:
         raise AsgradError(

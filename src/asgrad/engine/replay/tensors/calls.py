@@ -18,13 +18,14 @@ from asgrad.engine.replay.batching import ReplayTask
 from asgrad.engine.replay.estimator_calls import EstimatorJobs, make_server_calls
 from asgrad.engine.replay.loop import ReplayCalls, make_calls, make_python_calls
 from asgrad.engine.replay.tensors import corrections, encoders, optimizers
-from asgrad.engine.replay.tensors.jobs import Jobs
+from asgrad.engine.replay.tensors.job_queue import Jobs
 from asgrad.methods.parts.encoders import Int8, TopK
 from asgrad.methods.parts.encoders.base import Encoder, n_state_blocks
 from asgrad.methods.parts.encoders.chained import Chained
 from asgrad.methods.parts.encoders.download_compression import publish_model
 from asgrad.methods.parts.encoders.error_feedback import encode_job
-from asgrad.methods.parts.work import Aggregator, Estimator
+from asgrad.methods.parts.work import Estimator
+from asgrad.methods.parts.work.aggregator import computes_jobs
 from asgrad.methods.parts.work.hooks import Stream
 
 RULES = optimizers.RULES | corrections.RULES | encoders.RULES
@@ -46,10 +47,10 @@ def make_tensor_calls(task: ReplayTask, jobs: Jobs, key: int) -> ReplayCalls:
         encoder=parts.encoder and _make_encoder(parts.encoder),
         download=calls.download and _select_rule(calls.download, _DOWNLOAD_OUTPUTS),
     )
-    if not isinstance(work, Estimator):
+    if parts.estimator is None:
         return calls
-    hooks = make_server_calls(work, task.problem, parts.correction, key, on_tensors=True)
-    if not isinstance(work, Aggregator):
+    hooks = make_server_calls(parts.estimator, task.problem, parts.correction, key, on_tensors=True)
+    if computes_jobs(work):
         hooks["job"] = _TensorEstimatorJobs(task, work, jobs, calls.encoder).replay_job
     return calls._replace(**hooks)
 

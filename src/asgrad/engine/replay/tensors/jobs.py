@@ -1,16 +1,49 @@
-"""The jobs of a replay on tensors: what `add_up_gradients` computes on arrays."""
+"""Jobs on tensors: what `add_up_gradients` computes on arrays, and a user's local optimizer."""
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from asgrad.engine.replay.batching import Interrupted, ReplayTask
+from asgrad.engine.replay.batching import Interrupted
+from asgrad.engine.replay.plan import Plan
 from asgrad.engine.replay.tensors.optimizers import take_adamw_step
-from asgrad.methods.parts.work.local_options import get_local_options, keeps_moments
+from asgrad.methods.parts.work import Work
+from asgrad.methods.parts.work.base import get_step_factor, local_step_parameters
+from asgrad.methods.parts.work.local_options import (
+    get_build,
+    get_inner_options,
+    get_local_options,
+    keeps_moments,
+)
+from asgrad.problems.torch.module_optimizer import ModuleOptimizer, clip_norm
 from asgrad.problems.torch.resident_model import ResidentModel, Tensors
+
+_Steps = Iterator[tuple[Tensors, float]]
+"""The gradient and the schedule's factor of each local step."""
+
+
+class JobSpec(NamedTuple):
+    """The `job` of `add_up_gradients`, and whether the worker has lost its state before it."""
+
+    step: int
+    n_used: int
+    worker: int
+    draw: int
+    work: int
+    is_fresh: bool = False
+
+    @classmethod
+    def of(cls, plan: Plan, row: int) -> JobSpec:
+        """Return the job in a row of `plan`."""
+        step = plan.read_step.item(row)
+        columns = plan.worker, plan.draw, plan.work, plan.fresh
+        return cls(step, plan.n_used.item(step), *(column.item(row) for column in columns))
 
 
 @dataclass
@@ -22,100 +55,114 @@ class _Moments:
     n_steps: int = 0
 
 
-class Jobs:
-    """Computes the jobs of `task` on `model`, with the gradient stream `key`."""
+class JobComputer:
+    """Computes the jobs of `work` in one run, with the gradient stream `key`, until `stop` is set.
 
-    def __init__(self, task: ReplayTask, model: ResidentModel, key: int):
-        self._task, self._model, self._key = task, model, key
-        self._work = work = task.parts.work
+    Attributes
+    ----------
+    kept : dict
+        By worker, the moments of the built-in AdamW, or a `ModuleOptimizer`.
+    """
+
+    def __init__(self, problem: Any, work: Work | None, key: int, stop: threading.Event):
+        self._problem, self._work, self._key, self._stop = problem, work, key, stop
         offset, self._decay, self._momentum, self._weight_decay = get_local_options(work)
         self._offset = int(offset)
         self._is_plain = work is None or work.sums_gradients
-        self._moments: dict[int, _Moments] = {}
+        self._accumulate, self._clip, _ = get_inner_options(work)
+        self._rule, self._build = local_step_parameters(work, problem.n_workers), get_build(work)
+        self.kept: dict[int, Any] = {}
 
-    def collect(self, row: int, x: Tensor, out: Tensor) -> None:
-        """Write to `out` the result of the job in a row of the plan, which starts at `x`."""
-        self._compute(self._model, row, x.view(-1), out.view(-1))
-
-    def compute_gradient(self, x: Tensor, worker: int, draw: int) -> Tensor:
-        """Return one stochastic gradient at any model `x`, of shape (dim,)."""
-        self._model.load(x)
-        out = torch.empty_like(x)
-        self._model.write_gradient(worker, draw, self._key, out)
-        return out
-
-    def _compute(self, model: ResidentModel, row: int, x: Tensor, out: Tensor) -> None:
-        """Compute a row's job on `model`; `x` and `out` have shape (dim,)."""
-        plan, work = self._task.plan, self._work
-        worker, first = plan.worker.item(row), plan.draw.item(row) + self._offset
-        draws = range(first, first + plan.work.item(row))
-        if self._is_plain and len(draws) == 1:
+    def compute(self, model: ResidentModel, job: JobSpec, x: Tensor, out: Tensor) -> None:
+        """Compute `job` on `model`; `x` and `out` have shape (dim,)."""
+        work = self._work
+        if self._is_plain and job.work == 1:
             model.read(x)
-            model.write_gradient(worker, first, self._key, out)
+            model.write_gradient(job.worker, job.draw + self._offset, self._key, out)
             return
-        decay = self._decay ** plan.read_step.item(row)
+        decay = self._decay**job.step
         eta = work.local_stepsize if work else 0.0
         scale = (eta if work and work.pseudo_gradient else 1.0) * decay
-        if work and work.adam:
-            if plan.fresh[row]:
-                self._moments.pop(worker, None)
-            self._take_adam_steps(model, worker, draws, eta * decay, x, out)
+        if job.is_fresh:
+            self.kept.pop(job.worker, None)
+        if self._build or (work and work.adam):
+            take_steps = self._take_own_steps if self._build else self._take_adam_steps
+            take_steps(model, job, eta, decay, x, out)
             scale /= eta * decay or 1.0
         else:
-            self._take_sgd_steps(model, worker, draws, eta * decay, x, out)
+            self._take_sgd_steps(model, job, eta * decay, x, out)
         if scale != 1:
             out.mul_(scale)
 
     def _differentiate(self, model: ResidentModel, worker: int, draw: int) -> Tensors:
-        if self._task.stop.is_set():
+        if self._stop.is_set():
             raise Interrupted
         return model.compute_gradient(worker, draw, self._key)
 
+    def _iterate(self, model: ResidentModel, job: JobSpec, x: Tensor) -> _Steps:
+        """Yield the local steps of a job that started at `x`, each at the model's current value."""
+        first, proximal = job.draw + self._offset, self._work.proximal if self._work else 0.0
+        for index, begin in enumerate(range(first, first + job.work, self._accumulate)):
+            others = range(begin + 1, min(begin + self._accumulate, first + job.work))
+            g = self._differentiate(model, job.worker, begin)
+            if others:
+                g = torch._foreach_div(g, 1 + len(others))  # type: ignore[assignment]
+            for draw in others:
+                other = self._differentiate(model, job.worker, draw)
+                torch._foreach_add_(g, other, alpha=1 / (1 + len(others)))
+            if proximal and index and self._rule[0]:
+                moved = torch._foreach_sub(model.pieces, model.split(x))
+                torch._foreach_add_(g, moved, alpha=proximal)
+            if self._clip:
+                clip_norm(g, self._clip)
+            yield g, float(get_step_factor(self._rule, job.n_used, index))
+            del g
+
     def _take_sgd_steps(
-        self, model: ResidentModel, worker: int, draws: range, eta: float, x: Tensor, out: Tensor
+        self, model: ResidentModel, job: JobSpec, eta: float, x: Tensor, out: Tensor
     ) -> None:
         """Write the sum of the directions of local SGD to `out`."""
-        moves = bool(eta) and len(draws) > 1
+        n_steps = -(-job.work // self._accumulate)
+        moves = n_steps > 1 and bool(self._rule[0])
         (model.load if moves else model.read)(x)
         y, total = model.pieces if moves else model.split(x), model.split(out)
-        proximal = self._work.proximal * eta if self._work else 0.0
         velocity = model.split(torch.zeros_like(out)) if self._momentum else []
-        for draw in draws:
-            g = self._differentiate(model, worker, draw)
-            if proximal and draw > draws[0]:
-                torch._foreach_add_(g, total, alpha=-proximal)
+        steps = self._iterate(model, job, x)
+        for index in range(n_steps):
+            g, factor = next(steps)
             if self._weight_decay:
                 torch._foreach_add_(g, model.mask_unused(y, g), alpha=self._weight_decay)
             if velocity:
                 torch._foreach_mul_(velocity, self._momentum)
                 torch._foreach_add_(velocity, g)
                 g = velocity
-            if moves and draw < draws[-1]:
-                torch._foreach_add_(y, g, alpha=-eta)
-            (torch._foreach_add_ if draw > draws[0] else torch._foreach_copy_)(total, g)
+            if moves and index + 1 < n_steps:
+                torch._foreach_add_(y, g, alpha=-eta * factor)
+            if index:
+                torch._foreach_add_(total, g, alpha=factor)
+            else:
+                torch._foreach_copy_(total, g if factor == 1 else torch._foreach_mul(g, factor))
             del g
 
     def _take_adam_steps(
-        self, model: ResidentModel, worker: int, draws: range, eta: float, x: Tensor, out: Tensor
+        self, model: ResidentModel, job: JobSpec, eta: float, decay: float, x: Tensor, out: Tensor
     ) -> None:
         """Write x − y to `out`, where y ends the local AdamW steps; if η = 0, its limit over η."""
-        work = self._work
+        work, eta = self._work, eta * decay
         assert work is not None
         model.load(x)
-        y, start, weight_decay = model.pieces, model.split(x), float(work.adam[3])
-        moments = self._moments.get(worker)
+        y, weight_decay = model.pieces, float(work.adam[3])
+        moments = self.kept.get(job.worker)
         if moments is None:
             first, second = (model.split(torch.zeros_like(out)) for _ in range(2))
             moments = _Moments(first, second)
         if keeps_moments(work):
-            self._moments[worker] = moments
-        moved, rate = (y, eta) if eta else (model.split(out.zero_()), -1.0)
+            self.kept[job.worker] = moments
+        moved, base = (y, eta) if eta else (model.split(out.zero_()), -1.0)
         is_fused = bool(eta) and not model.optional
         options = *map(float, work.adam[:3]), weight_decay * is_fused
-        for draw in draws:
-            g = self._differentiate(model, worker, draw)
-            if work.proximal:
-                torch._foreach_add_(g, torch._foreach_sub(y, start), alpha=work.proximal)
+        for g, factor in self._iterate(model, job, x):
+            rate = base * factor
             if weight_decay and not is_fused:
                 torch._foreach_add_(moved, model.mask_unused(y, g), alpha=-rate * weight_decay)
             moments.n_steps += 1
@@ -123,3 +170,21 @@ class Jobs:
             del g
         if eta:
             torch.sub(x, model.vector, out=out)
+
+    def _take_own_steps(
+        self, model: ResidentModel, job: JobSpec, eta: float, decay: float, x: Tensor, out: Tensor
+    ) -> None:
+        """Write x − y to `out`, where y ends the steps of the worker's `torch.optim` optimizer."""
+        model.load(x)
+        optimizer = self.kept.get(job.worker) or self.start_optimizer(model, job.worker)
+        for g, factor in self._iterate(model, job, x):
+            optimizer.step(model.pieces, g, decay * factor)
+            del g
+        torch.sub(x, model.vector, out=out)
+
+    def start_optimizer(self, model: ResidentModel, worker: int) -> ModuleOptimizer:
+        """Give `worker` a new optimizer, which `build` creates at the vector of `model`."""
+        assert self._build is not None
+        optimizer = ModuleOptimizer(self._problem, self._build, self._rule.item(0), model.pieces)
+        self.kept[worker] = optimizer
+        return optimizer

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, fields
-from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -17,15 +16,11 @@ from asgrad.engine.replay.buffers import ReplayBuffers, allocate_buffers
 from asgrad.engine.replay.loop import EVALUATION, PAUSE, STEP, ReplayCalls, replay_loop
 from asgrad.engine.replay.plan import Plan
 from asgrad.engine.replay.tensors.calls import RULES, make_tensor_calls
-from asgrad.engine.replay.tensors.jobs import Jobs
+from asgrad.engine.replay.tensors.host_task import ModuleTask
+from asgrad.engine.replay.tensors.job_queue import Jobs
 from asgrad.engine.replay.torch_support import estimate_torch_bytes
 from asgrad.errors import AsgradError
-from asgrad.methods.parts.work import Estimator
-from asgrad.methods.parts.work.base import N_KEPT
 from asgrad.methods.parts.work.estimator import takes_tensors
-from asgrad.methods.parts.work.local_options import keeps_moments
-from asgrad.methods.recipes.kernel_validation import ModelLayout
-from asgrad.methods.recipes.lane_validation import check_part_lanes
 from asgrad.problems.torch.flat_module import as_array
 from asgrad.problems.torch.model_pool import ModelPool, borrow_models
 from asgrad.problems.torch.reproducibility import reproducible_settings
@@ -40,22 +35,12 @@ _ON_DEVICE = (
 
 
 @dataclass
-class TensorTask(ReplayTask):
-    """A replay on tensors. Each of its batches is a single lane, and runs on a copy of the task."""
+class TensorTask(ModuleTask):
+    """A replay on tensors."""
 
-    problem: Any
     has_score: bool = field(kw_only=True)
     """Whether evaluations call a user's `Score`, which needs the model as an array."""
     _pool: ModelPool = field(init=False)
-    _buffers: ReplayBuffers = field(init=False)
-
-    @cached_property
-    def isolates_lanes(self) -> bool:
-        """Always True, after the checks of users' kernels."""
-        model = ModelLayout(self.problem.dim, self.problem.shapes, self.problem.n_workers)
-        for part in self.parts.stages:
-            check_part_lanes(part, model)
-        return True
 
     def count_bytes(self, n_lanes: int) -> int:
         """Return the main memory of one run."""
@@ -93,11 +78,8 @@ class TensorTask(ReplayTask):
             self.problem, parts, stepsizes, self.dtype, self.n_slots, self.n_entries,
             local=self.params.local_drift != 0, rule=self.params.stepsize,
         )  # fmt: skip
-        n_workers, n_blocks, *shape = buffers.encoder_memory.shape
-        if keeps_moments(parts.work):  # `Jobs` has them
-            memory = np.zeros((n_workers, n_blocks - N_KEPT, *shape), self.dtype)
-            buffers = buffers._replace(encoder_memory=memory)
-        has_tensor_hooks = isinstance(parts.work, Estimator) and takes_tensors(parts.work)
+        buffers = self._without_kept_state(buffers)
+        has_tensor_hooks = parts.estimator is not None and takes_tensors(parts.estimator)
         is_on_device = dict.fromkeys(_ON_DEVICE, True) | {
             "optimizer_memory": type(parts.optimizer).kernel in RULES,
             "correction_memory": parts.correction and type(parts.correction).kernel in RULES,
@@ -120,9 +102,8 @@ class TensorTask(ReplayTask):
 
     def get_loop(self, key: int) -> tuple[Callable, ReplayCalls]:
         """Return the loop and its calls for the gradient stream `key`, after `allocate`."""
-        return _run_until_evaluation, make_tensor_calls(
-            self, Jobs(self, self._pool.first, key), key
-        )
+        calls = make_tensor_calls(self, Jobs(self, self._pool.first, key), key)
+        return _run_until_evaluation, self._with_server_optimizer(calls)
 
     def with_snapshots(self, buffers: ReplayBuffers, n_requested: int) -> ReplayBuffers:
         """Queue models in `direction`, which is free because the loop pauses for each of them."""
@@ -158,7 +139,7 @@ def make_tensor_task(task: ReplayTask, has_score: bool) -> ReplayTask:
     arguments = {item.name: getattr(task, item.name) for item in fields(task) if item.init}
     params = task.params
     arguments["params"] = params._replace(
-        work=np.zeros(1),  # `Jobs` takes the local steps
+        work=np.zeros(0),
         feedback=min(params.feedback, 1),  # no rule lists the coordinates that it keeps
         decayed=_merge_ranges(params.decayed),
         flushes_optimizer=False,

@@ -14,13 +14,14 @@ from asgrad.problems import Problem
 
 @dataclass(frozen=True)
 class ClientRecipe(Recipe):
-    """The result of a `with_` function below, with the label of the `given` recipe."""
+    """The result of a `with_` function below, with the label of the `given` recipe or a `title`."""
 
     given: Recipe = field(kw_only=True)
+    title: str = field(default="", kw_only=True)
 
     @property
     def label(self) -> str:
-        return self.given.label
+        return self.title or self.given.label
 
     def with_parameter(self, name: str, value: int | float) -> Recipe:
         return as_ordinary(self).with_parameter(name, value)
@@ -28,8 +29,9 @@ class ClientRecipe(Recipe):
 
 def with_clients(recipe: Recipe, clients: Clients | None, problem: Problem) -> Recipe:
     """Return `recipe` with the work that `clients` or its method set, and an unchanged label."""
-    applied = with_method_work(apply_clients(recipe, clients, problem.n_workers, problem))
-    return recipe if applied is recipe else ClientRecipe(**vars(applied), given=recipe)
+    ordinary = as_ordinary(recipe)
+    applied = with_method_work(apply_clients(ordinary, clients, problem.n_workers, problem))
+    return recipe if applied is ordinary else _with_label_of(recipe, applied)
 
 
 def with_limits(
@@ -38,7 +40,7 @@ def with_limits(
     """Return `recipe` with the default length of its schedule, and an unchanged label."""
     ordinary = as_ordinary(recipe)
     fitted = with_default_length("compare", ordinary, steps, until_time, gradients=gradients)
-    return recipe if fitted is ordinary else ClientRecipe(**vars(fitted), given=as_given(recipe))
+    return recipe if fitted is ordinary else _with_label_of(recipe, fitted)
 
 
 def with_default_period(recipe: Recipe, n_workers: int) -> Recipe:
@@ -50,7 +52,16 @@ def with_default_period(recipe: Recipe, n_workers: int) -> Recipe:
     if optimizer.share * every > 1:
         every = int(1 / optimizer.share)
     fitted = replace(as_ordinary(recipe), optimizer=replace(optimizer, every=DefaultInt(every)))
-    return ClientRecipe(**vars(fitted), given=as_given(recipe))
+    return _with_label_of(recipe, fitted)
+
+
+def _with_label_of(recipe: Recipe, completed: Recipe) -> Recipe:
+    return ClientRecipe(**vars(completed), given=as_given(recipe), title=get_title(recipe))
+
+
+def get_title(recipe: Recipe) -> str:
+    """Return the name that the user gave `recipe`, or ""."""
+    return recipe.title if isinstance(recipe, ClientRecipe) else ""
 
 
 def as_ordinary(recipe: Recipe) -> Recipe:

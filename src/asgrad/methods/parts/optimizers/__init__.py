@@ -6,6 +6,7 @@ from asgrad.methods.parts.optimizers.delayed_nesterov import DelayedNesterov
 from asgrad.methods.parts.optimizers.efcp import SparseGGT, SparseMFAC
 from asgrad.methods.parts.optimizers.muon import Muon
 from asgrad.methods.parts.optimizers.sgd import SGD, HeavyBall, Nesterov
+from asgrad.methods.parts.optimizers.torch_optim import Torch
 
 __all__ = [
     "AMSGrad",
@@ -18,4 +19,5 @@ __all__ = [
     "SGD",
     "SparseGGT",
     "SparseMFAC",
+    "Torch",
 ]

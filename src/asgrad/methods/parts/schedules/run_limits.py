@@ -36,11 +36,11 @@ def with_default_length[P](
     if not (is_decay(recipe.schedule) or type(recipe.schedule) is WarmUp):
         return parts
     limits = {"steps": steps, "seconds": seconds, "gradients": gradients}
-    schedule = _fit_to_limits(caller, _fit_to_stored(recipe.schedule, stored), limits)
+    schedule = fit_to_limits(caller, fit_to_stored(recipe.schedule, stored), limits)
     return parts if schedule is recipe.schedule else replace(recipe, schedule=schedule)
 
 
-def _fit_to_limits(caller: str, schedule: Any, limits: dict[str, Any]) -> Any:
+def fit_to_limits(caller: str, schedule: Any, limits: dict[str, Any]) -> Any:
     """Return `schedule` with the length of a run that has these limits, unless it has its own."""
     if is_given(schedule, "length") or 0 in limits.values():
         return schedule
@@ -63,7 +63,7 @@ def _fit_to_limits(caller: str, schedule: Any, limits: dict[str, Any]) -> Any:
     return replace_keeping(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
 
 
-def _fit_to_stored(schedule: Any, recipe: str) -> Any:
+def fit_to_stored(schedule: Any, recipe: str) -> Any:
     """Return `schedule` with what it omits from the stored run, whose label is `recipe`."""
     for text in split(recipe, r"\+(?![\d.])"):
         if text.partition(":")[0] == schedule.name:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeGuard
 
 import numpy as np
 
 from asgrad._base.annotations import get_annotated_names
 from asgrad._base.component import replace_keeping
 from asgrad._base.defaults import DefaultFloat, DefaultInt, get_marked, track_defaults
-from asgrad._base.specs import is_given
+from asgrad._base.specs import is_given, label_name
 from asgrad.errors import AsgradError
-from asgrad.methods.parts.work.estimator import Estimator
+from asgrad.methods.parts.work.estimator import Estimator, has_receive
 from asgrad.methods.parts.work.local_options import has_epochs
 from asgrad.methods.parts.work.local_steps import LocalSteps
 
@@ -55,12 +55,17 @@ class Aggregator(LocalSteps, Estimator):
         See `LocalSteps`.
     stepsize_decay, decay_trips, drop_last, optimizer, adam_decay
         See `LocalSteps`.
+    inner_schedule, inner_clip, inner_accumulate
+        See `LocalSteps`.
 
     Notes
     -----
     The options of the local steps come from `Clients`, from keywords, or from the recipe:
     ``("fedprox", Rule())`` keeps μ. Your fields need other names, so a server's momentum cannot be
     called `momentum`.
+
+    If the recipe has other work, such as a `LocalEstimator` or ``+local-adam``, that computes the
+    messages and has the options. It must not have server hooks of its own.
 
     Without `n`, `epochs` or `Clients`, the rule takes the work of its method. With "fedavg", that
     is ten local steps. With "sync" or "fedbuff", it is one gradient, which is also the message
@@ -116,6 +121,22 @@ class Aggregator(LocalSteps, Estimator):
         raise NotImplementedError
 
 
+def computes_jobs(work: object) -> TypeGuard[Estimator]:
+    """Return True for an estimator whose hook `compute` runs on the workers."""
+    return isinstance(work, Estimator) and not isinstance(work, Aggregator)
+
+
+def check_inner_work(aggregator: Aggregator, work: object) -> None:
+    """Raise unless `work` only computes messages, which `aggregator` can then take."""
+    if isinstance(work, Estimator):
+        has_hooks = has_receive(work) or type(work).direction is not Estimator.direction
+        if has_hooks or work.server_state or work.sent or isinstance(work, Aggregator):
+            raise AsgradError(
+                f"{label_name(work)} and {label_name(aggregator)} both define the server's rule; "
+                "remove one of them, or write both rules in one class."
+            )
+
+
 def has_open_steps(work: object) -> bool:
     """Return True for an `Aggregator` whose number of local steps has not been decided."""
     is_open = isinstance(work, Aggregator) and isinstance(get_marked(work, "n"), _OpenSteps)
@@ -139,3 +160,9 @@ def adopt_options(estimator: Any, work: LocalSteps) -> Any:
                 )
             estimator = replace_keeping(estimator, **{name: value})
     return estimator
+
+
+def take_steps(aggregator: Aggregator, work: LocalSteps) -> Any:
+    """Return `aggregator` with the number and the options of the local steps `work`."""
+    adopted = adopt_options(aggregator, work)
+    return replace_keeping(adopted, n=get_marked(work, "n")) if has_open_steps(adopted) else adopted

@@ -12,7 +12,9 @@ import numpy as np
 from asgrad._base.component import Component
 from asgrad.kernels import inlined, jitable, noinline
 from asgrad.kernels.vectors import copy_columns, flattened, set_zero
+from asgrad.methods.parts.work.inner_schedule import compute_factor, parse_schedule
 from asgrad.methods.parts.work.local_options import (
+    get_inner_options,
     get_local_options,
     has_local_options,
     keeps_moments,
@@ -20,7 +22,9 @@ from asgrad.methods.parts.work.local_options import (
 
 # Indices into the result of `local_step_parameters`.
 _SCALE, _PROXIMAL, _FIRST_DRAW, _STEPSIZE_DECAY, _MOMENTUM, _WEIGHT_DECAY, _ADAM = range(1, 8)
-_KEEPS_MOMENTS = _ADAM + 4
+_EPSILON, _KEEPS_MOMENTS, _ACCUMULATE, _CLIP, _N_WORKERS, _SCHEDULE = _ADAM + 2, *range(11, 16)
+CLIP_EPSILON = 1e-6
+"""Added to the norm of a gradient that is clipped, as in `torch.nn.utils.clip_grad_norm_`."""
 N_KEPT = 3
 """The blocks of a worker's kept AdamW state: both moments, and one that starts with its steps."""
 
@@ -83,7 +87,7 @@ def has_local_optimizer(work: Work | None) -> bool:
     return work is not None and (bool(work.adam) or has_local_options(work))
 
 
-def local_step_parameters(work: Work | None) -> np.ndarray:
+def local_step_parameters(work: Work | None, n_workers: int) -> np.ndarray:
     """Pack the settings of the local steps into the array that `add_up_gradients` takes as `rule`.
 
     It holds only the local stepsize η if a job delivers the plain sum of its gradients. Otherwise
@@ -92,15 +96,28 @@ def local_step_parameters(work: Work | None) -> np.ndarray:
     if work is None or work.sums_gradients:
         return np.array([work.local_stepsize if work else 0.0], np.float64)
     scale = work.local_stepsize if work.pseudo_gradient else 1.0
-    optimizer = (*get_local_options(work), *work.adam) if has_local_optimizer(work) else ()
-    keeps = [1.0] * keeps_moments(work)
-    return np.array([work.local_stepsize, scale, work.proximal, *optimizer, *keeps], np.float64)
+    rule = [work.local_stepsize, scale, work.proximal]
+    if has_local_optimizer(work):
+        accumulate, clip, schedule = get_inner_options(work)
+        rule += [*get_local_options(work), *(work.adam or (0.0,) * 4), keeps_moments(work)]
+        rule += [accumulate, clip, n_workers]
+        rule += parse_schedule(schedule).parameters().tolist() if schedule else []
+    return np.array(rule, np.float64)
 
 
 @jitable
 def count_kept_blocks(rule):
     """Return the number of blocks that a worker keeps between jobs with the local steps `rule`."""
-    return N_KEPT if rule.size > _KEEPS_MOMENTS else 0
+    return N_KEPT if rule.size > _KEEPS_MOMENTS and rule[_KEEPS_MOMENTS] != 0 else 0
+
+
+@jitable
+def get_step_factor(rule, n_used, index):
+    """Return the schedule's factor in step `index` of a job whose model has `n_used` gradients."""
+    if rule.size <= _SCHEDULE:
+        return 1.0
+    position = n_used / (rule[_ACCUMULATE] * rule[_N_WORKERS]) + index
+    return compute_factor(rule[_SCHEDULE:], position, 0.0, 0)
 
 
 def n_local_blocks(work: Work | None, several: bool) -> int:
@@ -109,9 +126,9 @@ def n_local_blocks(work: Work | None, several: bool) -> int:
     `work` is the recipe's local-step or accumulation component, if any. `several` is True if a job
     may have several gradients.
     """
-    if keeps_moments(work):
-        return 2 + N_KEPT
-    return 4 if has_local_optimizer(work) else 2 * several
+    if not has_local_optimizer(work):
+        return 2 * several
+    return (2 + N_KEPT if keeps_moments(work) else 4) + (get_inner_options(work).accumulate > 1)
 
 
 @inlined
@@ -153,17 +170,38 @@ def _scale_result(total, scale):
 
 
 @noinline
+def _add_minibatch(g, other):
+    """Add the gradient `other` to `g`."""
+    flat_g, flat_other = flattened(g), flattened(other)
+    for i in range(flat_g.size):
+        flat_g[i] += flat_other[i]
+
+
+@noinline
+def _clip(g, limit):
+    """Scale each column of `g` to a norm of at most `limit`."""
+    for lane in range(g.shape[1]):
+        squares = 0.0
+        for i in range(g.shape[0]):
+            squares += float(g[i, lane]) * float(g[i, lane])
+        factor = limit / (math.sqrt(squares) + CLIP_EPSILON)
+        if factor < 1:
+            for i in range(g.shape[0]):
+                g[i, lane] *= factor
+
+
+@noinline
 def _get_decay(rule, step):
     """Return the factor of the local stepsize in a job that read the model x_step."""
     return rule[_STEPSIZE_DECAY] ** float(max(step, 0))
 
 
 @noinline
-def _local_sgd_step(total, local, rule, eta, span, decays):
+def _local_sgd_step(total, local, rule, eta, factor, span, decays):
     """Take a local step of `torch.optim.SGD`, and add its direction to the job's `total`.
 
     `local` holds the local model, its gradient and the momentum. The step covers the parameters
-    from span[0] to span[1], and has weight decay only if `decays`.
+    from span[0] to span[1], and has weight decay only if `decays`. `factor` is the schedule's.
     """
     momentum = rule[_MOMENTUM]
     weight_decay = rule[_WEIGHT_DECAY] * decays
@@ -172,12 +210,12 @@ def _local_sgd_step(total, local, rule, eta, span, decays):
     g, velocity = flattened(local[1][begin:end]), flattened(local[2][begin:end])
     for i in range(y.size):
         velocity[i] = momentum * velocity[i] + (g[i] + weight_decay * y[i])
-        flat_total[i] += velocity[i]
-        y[i] -= eta * velocity[i]
+        flat_total[i] += factor * velocity[i]
+        y[i] -= eta * factor * velocity[i]
 
 
 @noinline
-def _local_adam_step(total, local, rule, eta, n_steps, span, decays):
+def _local_adam_step(total, local, rule, eta, factor, n_steps, span, decays):
     """Take a local AdamW step, and add its direction to the job's `total`.
 
     `local` holds the local model, its gradient and the two moments. See `_local_sgd_step`.
@@ -194,8 +232,8 @@ def _local_adam_step(total, local, rule, eta, n_steps, span, decays):
         m[i] = beta1 * m[i] + (1.0 - beta1) * g[i]
         v[i] = beta2 * v[i] + (1.0 - beta2) * (g[i] * g[i])
         d = m[i] / correction1 / (math.sqrt(v[i] / correction2) + epsilon) + decay * y[i]
-        flat_total[i] += d
-        y[i] -= eta * d
+        flat_total[i] += factor * d
+        y[i] -= eta * factor * d
 
 
 @jitable
@@ -211,8 +249,8 @@ def add_up_gradients(gradient, data, x, job, rule, key, out, buffers):
     x : ndarray of shape (dim, n_lanes)
         The model y_0 that the job read.
     job : tuple of int
-        (step, worker, draw, work): the index of that model, the worker, the job's first draw, and
-        its number of gradients.
+        (step, n_used, worker, draw, work): the index of that model, the gradients in it, the
+        worker, the job's first draw, and its number of gradients.
     rule : ndarray of float64
         Result of `local_step_parameters`.
     key : int
@@ -222,39 +260,51 @@ def add_up_gradients(gradient, data, x, job, rule, key, out, buffers):
     buffers : tuple
         (local, scratch, samples, tensors). `local` has `n_local_blocks` blocks of shape (dim,
         n_lanes) for y, its gradient and any moments. A worker that keeps its moments passes its
-        state in local[2:], where it is updated. The next two are work arrays of `gradient`, and
-        `tensors` is `KernelParameters.tensors`.
+        state in local[2:5], where it is updated. A last block serves for accumulating. The next two
+        are work arrays of `gradient`, and `tensors` is `KernelParameters.tensors`.
     """
-    step, worker, draw, work = job
+    step, n_used, worker, draw, work = job
     local, scratch, samples, tensors = buffers
     if rule.size > _FIRST_DRAW:
         decay = _get_decay(rule, step)
         eta = rule[0] * decay
         first = draw + int(rule[_FIRST_DRAW])
         copy_columns(local[0], 0, x)
-        n_before = 0
+        n_before, accumulate = 0, int(rule[_ACCUMULATE])
+        n_steps = -(-work // accumulate)
         if count_kept_blocks(rule) > 0:
             n_before = int(local[4, 0, 0])
-            local[4, 0] = n_before + work
+            local[4, 0] = n_before + n_steps
         else:
             set_zero(local[2])
             set_zero(local[3])
         set_zero(out)
-        for q in range(work):
-            gradient(
-                data.values, data.indices, data.layout, local[0], worker, first + q, key, local[1],
-                scratch, samples,
-            )  # fmt: skip
+        is_plain = rule[_EPSILON] == 0 and rule[_MOMENTUM] == 0 and rule[_WEIGHT_DECAY] == 0
+        for k in range(n_steps):
+            n_batches = min(accumulate, work - k * accumulate)
+            for q in range(n_batches):
+                g = local[len(local) - 1 if q else 1]
+                gradient(
+                    data.values, data.indices, data.layout, local[0], worker,
+                    first + k * accumulate + q, key, g, scratch, samples,
+                )  # fmt: skip
+                if q:
+                    _add_minibatch(local[1], g)
+            if n_batches > 1:
+                _scale_result(local[1], 1 / n_batches)
             _add_proximal(local[1], out, rule, eta)
-            if rule.size <= _ADAM and rule[_MOMENTUM] == 0 and rule[_WEIGHT_DECAY] == 0:
+            if rule[_CLIP] > 0:
+                _clip(local[1], rule[_CLIP])
+            factor = get_step_factor(rule, n_used, k)
+            if is_plain and factor == 1:
                 _next_local_step(out, local[0], eta, local[1])
                 continue
             for begin, end, optional in tensors:
-                decays = not optional or bool(local[1][begin:end].any())
-                if rule.size > _ADAM:
-                    _local_adam_step(out, local, rule, eta, n_before + q + 1, (begin, end), decays)
+                span, decays = (begin, end), not optional or bool(local[1][begin:end].any())
+                if rule[_EPSILON] > 0:
+                    _local_adam_step(out, local, rule, eta, factor, n_before + k + 1, span, decays)
                 else:
-                    _local_sgd_step(out, local, rule, eta, (begin, end), decays)
+                    _local_sgd_step(out, local, rule, eta, factor, span, decays)
         _scale_result(out, rule[_SCALE] * decay)
         return
     gradient(

@@ -73,7 +73,7 @@ class LocalAdam(LocalSteps, _FieldOrder):
         Deliver Δ = y_0 − y_Q instead of Δ/η, so that γ is DiLoCo's outer learning rate.
     proximal : float >= 0
         Coefficient μ of the term μ (y_q − y_0), which is added to each local gradient.
-    epochs, stepsize_decay, decay_trips, drop_last
+    epochs, stepsize_decay, decay_trips, drop_last, inner_schedule, inner_clip, inner_accumulate
         As in `LocalSteps`.
     optimizer, adam_decay
         Rejected; they apply only to `LocalSteps`.

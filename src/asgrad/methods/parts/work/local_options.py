@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from asgrad._base.defaults import get_marked, is_default
+from asgrad._base.named_function import NamedFunction
 from asgrad.errors import (
     AsgradError,
     check_choice,
@@ -20,6 +22,14 @@ from asgrad.kernels.epochs import DROP_LAST, EPOCH_DRAWS
 
 ADAM_OPTIONS = ("optimizer", "adam_decay")
 ADAM_DECAY = 0.999
+
+
+class InnerOptions(NamedTuple):
+    """The options of `LocalSteps` that act on every step, with neutral values for unset ones."""
+
+    accumulate: int = 1
+    clip: float = 0.0
+    schedule: str = ""
 
 
 class LocalOptions:
@@ -38,6 +48,14 @@ class LocalOptions:
     @property
     def _keeps_moments(self) -> bool:
         return False
+
+    @property
+    def _inner_options(self) -> InnerOptions:
+        return InnerOptions()
+
+    @property
+    def _build(self) -> NamedFunction | None:
+        return None
 
     @property
     def _sgd_options(self) -> tuple[float, float]:
@@ -66,8 +84,17 @@ class LocalOptions:
         return np.array(self._epoch_steps, np.int16)
 
 
-def check_optimizer(caller: str, optimizer: str, momentum: float, adam_decay: float) -> None:
-    """Raise unless the local `optimizer` exists and has the other two options."""
+def check_optimizer(
+    caller: str, optimizer: Any, momentum: float, adam_decay: float, weight_decay: float
+) -> None:
+    """Raise unless the local `optimizer` exists and has the other three options."""
+    if isinstance(optimizer, NamedFunction):
+        if momentum or weight_decay or adam_decay != ADAM_DECAY:
+            raise AsgradError(
+                f"{caller}: momentum, weight_decay and adam_decay apply to the built-in "
+                f"optimizers; set them in {optimizer}."
+            )
+        return
     check_choice("optimizer", optimizer, ("sgd", "adam"))
     check_decay(caller, "adam_decay", adam_decay)
     if optimizer == "adam" and momentum:
@@ -77,8 +104,18 @@ def check_optimizer(caller: str, optimizer: str, momentum: float, adam_decay: fl
 
 
 def keeps_moments(work: object) -> bool:
-    """Return True if each worker keeps the state of its local AdamW between jobs."""
+    """Return True if each worker keeps the state of its local optimizer between jobs."""
     return isinstance(work, LocalOptions) and work._keeps_moments
+
+
+def get_inner_options(work: object) -> InnerOptions:
+    """Return the options that act on every local step."""
+    return work._inner_options if isinstance(work, LocalOptions) else InnerOptions()
+
+
+def get_build(work: object) -> NamedFunction | None:
+    """Return the user's function that builds the workers' optimizer, if `work` has one."""
+    return work._build if isinstance(work, LocalOptions) else None
 
 
 def has_epochs(work: object) -> bool:
@@ -115,5 +152,6 @@ def get_local_options(work: object) -> tuple[float, float, float, float]:
 
 
 def has_local_options(work: object) -> bool:
-    """Return True if `work` has epochs, momentum, weight decay or a decaying stepsize."""
-    return get_local_options(work) != get_local_options(None)
+    """Return True if `work` has epochs, momentum, weight decay, a decay or inner options."""
+    has_inner = get_inner_options(work) != InnerOptions() or get_build(work) is not None
+    return has_inner or get_local_options(work) != get_local_options(None)

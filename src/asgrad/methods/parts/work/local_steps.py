@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, cast
+from typing import Any, ClassVar, cast
 
 import numpy as np
 
@@ -15,6 +15,7 @@ from asgrad._base.defaults import (
     get_marked,
     track_defaults,
 )
+from asgrad._base.named_function import NamedFunction, name_function
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -25,8 +26,10 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.methods.parts.work.base import Work
+from asgrad.methods.parts.work.inner_schedule import check_schedule
 from asgrad.methods.parts.work.local_options import (
     ADAM_DECAY,
+    InnerOptions,
     LocalOptions,
     check_optimizer,
     has_epochs,
@@ -104,13 +107,16 @@ class LocalSteps(LocalOptions, Work, HasDefaults):
         Decay once per this many jobs that the model contains, instead of once per step.
     drop_last : bool
         Omit the last, incomplete minibatch of each epoch, unless it is the only one.
-    optimizer : {"sgd", "adam"}
+    optimizer : "sgd", "adam" or callable
         With "adam", each worker runs `torch.optim.AdamW` and keeps its moments between jobs, as in
         DiLoCo. Its directions replace the gradients in the sum. `weight_decay` is then decoupled,
         and `momentum` is rejected. A canceled job leaves the moments unchanged, and an outage
-        resets them. This state takes three model-sized vectors per worker.
+        resets them. This state takes three model-sized vectors per worker. A function
+        ``build(module, lr)`` gives each worker a `torch.optim` optimizer with such a state.
     adam_decay : float in [0, 1)
         AdamW's β₂. Its β₁ is 0.9, and its ε is 1e-8.
+    inner_schedule, inner_clip, inner_accumulate : optional
+        The options `schedule`, `clip` and `accumulate` of `ag.Clients`.
 
     References
     ----------
@@ -127,27 +133,42 @@ class LocalSteps(LocalOptions, Work, HasDefaults):
     stepsize_decay: float = field(default=1.0, kw_only=True)
     decay_trips: int | None = field(default=None, kw_only=True)
     drop_last: bool = field(default=False, kw_only=True)
-    optimizer: str = field(default="sgd", kw_only=True)
+    optimizer: str | Callable[[Any, float], Any] = field(default="sgd", kw_only=True)
     adam_decay: float = field(default=ADAM_DECAY, kw_only=True)
+    inner_schedule: str | None = field(default=None, kw_only=True)
+    inner_clip: float | None = field(default=None, kw_only=True)
+    inner_accumulate: int | None = field(default=None, kw_only=True)
 
     name: ClassVar[str] = "local-steps"
     reference: ClassVar[str] = "arXiv 2106.06639"
 
     def __post_init__(self) -> None:
         caller = type(self).__name__
+        object.__setattr__(self, "optimizer", name_function(self.optimizer))
         check_flag(caller, "pseudo_gradient", self.pseudo_gradient)
         may_be_zero = not (self.pseudo_gradient or self._keeps_moments)
         check_positive(caller, "stepsize", self.stepsize, zero=may_be_zero)
         check_positive(caller, "proximal", self.proximal, zero=True)
         object.__setattr__(self, "n", check_steps(caller, "n", get_marked(self, "n")))
         self._check_options(caller)
-        check_optimizer(caller, self.optimizer, self.momentum, self.adam_decay)
+        check_optimizer(caller, self.optimizer, self.momentum, self.adam_decay, self.weight_decay)
+        if self.inner_schedule is not None:
+            object.__setattr__(self, "inner_schedule", check_schedule(caller, self.inner_schedule))
+        if self.inner_clip is not None:
+            check_positive(caller, "inner_clip", self.inner_clip)
+        if self.inner_accumulate is not None:
+            most = MAX_WORK // int(np.max(self.n))
+            check_integer(
+                caller, "inner_accumulate", self.inner_accumulate, minimum=1, maximum=most
+            )
 
     def gradients(self, n_workers: int) -> np.ndarray:
-        """Return each worker's local steps per job, int16 of shape (n_workers,)."""
+        """Return each worker's gradients per job, int16 of shape (n_workers,)."""
         if has_epochs(self):
             return self._get_epoch_steps(n_workers)
-        return broadcast_steps(type(self).__name__, self.n, n_workers)
+        return broadcast_steps(type(self).__name__, self.n, n_workers) * (
+            self.inner_accumulate or 1
+        )
 
     @property
     def local_stepsize(self) -> float:
@@ -157,10 +178,19 @@ class LocalSteps(LocalOptions, Work, HasDefaults):
     @property
     def adam(self) -> tuple[float, ...]:
         """(β₁, β₂, ε, λ) if the local steps use AdamW; an empty tuple for SGD."""
-        if not self._keeps_moments:
+        if self.optimizer != "adam":
             return ()
         return 0.9, self.adam_decay, 1e-8, self.weight_decay
 
     @property
     def _keeps_moments(self) -> bool:
-        return self.optimizer == "adam"
+        return self.optimizer != "sgd"
+
+    @property
+    def _inner_options(self) -> InnerOptions:
+        accumulate, clip = self.inner_accumulate or 1, self.inner_clip or 0.0
+        return InnerOptions(accumulate, clip, self.inner_schedule or "")
+
+    @property
+    def _build(self) -> NamedFunction | None:
+        return self.optimizer if isinstance(self.optimizer, NamedFunction) else None

@@ -1,0 +1,125 @@
+"""Users' `torch.optim` optimizers in runs whose vectors are arrays.
+
+Workers and replays with the default steps both use `HostJobs`, so they give the same bits.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from copy import copy
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+
+from asgrad.engine.replay.batching import LaneResults, ReplayTask
+from asgrad.engine.replay.buffers import ReplayBuffers, count_kept_state
+from asgrad.engine.replay.loop import ReplayCalls, make_calls, make_python_calls, replay_loop
+from asgrad.engine.replay.python_code import make_hooks
+from asgrad.engine.replay.tensors.jobs import JobComputer, JobSpec
+from asgrad.engine.replay.tensors.server_optimizer import ServerOptimizer
+from asgrad.methods.parts.optimizers import Torch
+from asgrad.methods.parts.work import Work
+from asgrad.methods.parts.work.local_options import get_build
+from asgrad.methods.recipes.kernel_validation import ModelLayout
+from asgrad.methods.recipes.lane_validation import check_part_lanes
+from asgrad.problems.torch.optimizer_state import load_state, save_state
+from asgrad.problems.torch.reproducibility import reproducible_settings
+from asgrad.problems.torch.resident_model import ResidentModel
+
+
+class HostJobs:
+    """Computes the jobs of `work` one at a time, for any worker, on the module's device."""
+
+    def __init__(
+        self, problem: Any, dtype: str, work: Work | None, key: int,
+        stop: threading.Event | None = None,
+    ):  # fmt: skip
+        self._problem, self._dtype = problem, dtype
+        self._computer = JobComputer(problem, work, key, stop or threading.Event())
+        self._n_saves: dict[int, float] = {}
+        """By worker, the first number of the saved state that its optimizer still has."""
+
+    @cached_property
+    def _model(self) -> ResidentModel:
+        return ResidentModel(self._problem, self._dtype)
+
+    def compute(
+        self,
+        fields: tuple[Any, ...],
+        x: np.ndarray,
+        out: np.ndarray,
+        state: np.ndarray | None = None,
+    ) -> None:
+        """Write the result of the `JobSpec` with `fields` to `out`, which may be `x`.
+
+        The worker's optimizer continues from `state`, or by default from its last job.
+        """
+        problem, model, job = self._problem, self._model, JobSpec(*fields)
+        with reproducible_settings(problem.device):
+            start = torch.from_numpy(np.require(x, requirements="W")).view(-1).to(problem.device)
+            if state is not None and self._n_saves.pop(job.worker, None) != state.item(0):
+                model.load(start)
+                load_state(self._computer.start_optimizer(model, job.worker), state)
+            target = torch.from_numpy(out).view(-1)
+            result = target if start.is_cpu else torch.empty_like(start)
+            self._computer.compute(model, job, start, result)
+            target.copy_(result)
+            model.check_if_due()
+
+    def save(self, worker: int, state: np.ndarray) -> None:
+        """Write the state of a worker's optimizer to `state`, from which its last job started."""
+        save_state(self._computer.kept[worker], state)
+        self._n_saves[worker] = state.item(0)
+
+
+@dataclass
+class ModuleTask(ReplayTask):
+    """A replay with PyTorch objects. Each batch is one lane, and runs on a copy of the task."""
+
+    problem: Any
+    _buffers: ReplayBuffers = field(init=False)
+
+    @cached_property
+    def isolates_lanes(self) -> bool:
+        """Always True, after the checks of users' kernels."""
+        model = ModelLayout(self.problem.dim, self.problem.shapes, self.problem.n_workers)
+        for part in self.parts.stages:
+            check_part_lanes(part, model)
+        return True
+
+    def run_batch(self, seed: int, first: int, stepsizes: np.ndarray) -> LaneResults:
+        """Replay the only one of `stepsizes`; `first` is its column in the result."""
+        return ReplayTask.run_batch(copy(self), seed, first, stepsizes)
+
+    def allocate(self, stepsizes: np.ndarray) -> ReplayBuffers:
+        """Allocate the buffers, without the state of optimizers that keep their own."""
+        self._buffers = super().allocate(stepsizes)
+        if get_build(self.parts.work):
+            self._buffers = self._without_kept_state(self._buffers)
+        return self._buffers
+
+    def _without_kept_state(self, buffers: ReplayBuffers) -> ReplayBuffers:
+        n_workers, n_blocks, *shape = buffers.encoder_memory.shape
+        n_blocks -= count_kept_state(self.problem, self.parts.work)
+        return buffers._replace(encoder_memory=np.zeros((n_workers, n_blocks, *shape), self.dtype))
+
+    def get_loop(self, key: int) -> tuple[Callable, ReplayCalls]:
+        """Return the loop and its calls for the gradient stream `key`, after `allocate`."""
+        gradient, plan = self.problem._kernels_for(self.packed).gradient, self.plan
+        calls = make_python_calls(make_calls(gradient, self.parts, views=self.views), self.dtype)
+        calls = calls._replace(**make_hooks(self, gradient, key))
+        if get_build(self.parts.work):
+            jobs = HostJobs(self.problem, self.dtype, self.parts.work, key, self.stop)
+            calls = calls._replace(
+                gradient=lambda row, *xs: jobs.compute(JobSpec.of(plan, row), *xs)
+            )
+        return replay_loop, self._with_server_optimizer(calls)
+
+    def _with_server_optimizer(self, calls: ReplayCalls) -> ReplayCalls:
+        if not isinstance(part := self.parts.optimizer, Torch):
+            return calls
+        return calls._replace(optimizer=ServerOptimizer(self.problem, part, self._buffers.gammas))

@@ -1,0 +1,48 @@
+"""The rule of `ag.optimizers.Torch`, for arrays and tensors."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+
+from asgrad.methods.parts.optimizers import Torch
+from asgrad.problems.torch.module_optimizer import ModuleOptimizer, clip_norm
+from asgrad.problems.torch.optimizer_state import load_state, save_state
+from asgrad.problems.torch.reproducibility import reproducible_settings
+
+
+class ServerOptimizer:
+    """Takes the place of the kernel of `part` in one run with the stepsize γ = `gammas[0]`.
+
+    The first step loads the state in `memory`, which later steps leave unchanged; see `save`.
+    """
+
+    def __init__(self, problem: Any, part: Torch, gammas: np.ndarray):
+        self._problem, self._part, self._gamma = problem, part, gammas.item(0)
+        dtype = getattr(torch, gammas.dtype.name)
+        self._x, self._g = torch.empty(2, problem.dim, 1, dtype=dtype, device=problem.device)
+        self._pieces = [problem._module.split(each.view(-1)) for each in (self._x, self._g)]
+        self._optimizer: ModuleOptimizer | None = None
+
+    def __call__(
+        self, parameters: np.ndarray, stepsizes: np.ndarray, step: int, delay: int, d: Any,
+        memory: np.ndarray, x: Any, x_new: Any,
+    ) -> None:  # fmt: skip
+        self._x.copy_(torch.as_tensor(x))
+        self._g.copy_(torch.as_tensor(d))
+        model, gradient = self._pieces
+        if self._optimizer is None:
+            self._optimizer = ModuleOptimizer(self._problem, self._part.build, self._gamma, model)
+            load_state(self._optimizer, memory)
+        with reproducible_settings(self._problem.device):
+            if self._part.clip:
+                clip_norm(gradient, self._part.clip)
+            self._optimizer.step(model, gradient, stepsizes.item(0) / self._gamma)
+        torch.as_tensor(x_new).copy_(self._x)
+
+    def save(self, memory: np.ndarray) -> None:
+        """Write the state to `memory`, for a checkpoint."""
+        if self._optimizer is not None:
+            save_state(self._optimizer, memory)

@@ -1,0 +1,33 @@
+"""The schedule of the local steps, which a part stores as its label."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any
+
+from asgrad._base.catalog import catalogue, exporting_package
+from asgrad._base.spec_parser import build
+from asgrad._base.specs import label
+from asgrad.errors import AsgradError, short_repr
+from asgrad.kernels import is_builtin
+from asgrad.methods.parts.schedules import Cosine, Schedule
+
+compute_factor = Cosine.kernel
+"""The kernel that all built-in schedules share."""
+
+
+def check_schedule(caller: str, spec: object) -> str:
+    """Validate a schedule for local steps, and return its label."""
+    schedule = parse_schedule(spec) if isinstance(spec, str) else spec
+    if not (isinstance(schedule, Schedule) and is_builtin(type(schedule))):
+        names = ", ".join(catalogue(exporting_package(Schedule)))
+        raise AsgradError(f"{caller}: the schedule must be one of {names}, got {short_repr(spec)}.")
+    if (unit := vars(schedule)["by"]) not in (None, "steps"):
+        raise AsgradError(f"{caller}: the schedule counts local steps; remove by={unit}.")
+    return label(schedule, given=True)
+
+
+@lru_cache
+def parse_schedule(text: str) -> Any:
+    """Return the schedule with the label `text`."""
+    return build("schedule", exporting_package(Schedule), text)

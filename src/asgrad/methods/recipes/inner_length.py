@@ -1,0 +1,56 @@
+"""The default length of the schedule of local steps: those that the run uses, per worker."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from asgrad._base.component import replace_keeping
+from asgrad._base.specs import is_given, split, unquote
+from asgrad.methods.parts.schedules.run_limits import fit_to_limits, fit_to_stored
+from asgrad.methods.parts.work.inner_schedule import parse_schedule
+from asgrad.methods.parts.work.local_options import get_inner_options
+from asgrad.methods.recipes.base import Parts
+from asgrad.trace import Trace
+
+
+def has_open_length(parts: Parts) -> bool:
+    """Return True if the local steps have a schedule without a length."""
+    text = get_inner_options(parts.work).schedule
+    return bool(text) and not is_given(parse_schedule(text), "length")
+
+
+def with_stored_length[P: Parts](parts: P, stored: str) -> P:
+    """Return `parts` with the length that the label `stored` has, unless it has its own."""
+    if has_open_length(parts):
+        for item in split(stored, r",|\+(?![\d.])"):
+            if "length=" in (text := item.partition("inner_schedule=")[2]):
+                return _with_schedule(parts, fit_to_stored(_get_schedule(parts), unquote(text)))
+    return parts
+
+
+def with_inner_length[P: Parts](parts: P, trace: Trace) -> P:
+    """Return `parts`, whose local steps take an omitted length from the run of `trace`."""
+    if not has_open_length(parts := with_stored_length(parts, trace.header.recipe)):
+        return parts
+    n_gradients = int(trace.jobs.work[trace.first_steps >= 0].sum())
+    return with_length_of(parts, n_gradients, trace.n_workers)
+
+
+def with_length_of[P: Parts](parts: P, n_gradients: int, n_workers: int) -> P:
+    """Return `parts` with a schedule that spans `n_gradients` of all workers, and its warm-up."""
+    schedule = _get_schedule(parts)
+    length = n_gradients / (n_workers * get_inner_options(parts.work).accumulate)
+    limit = max(length, getattr(schedule, "warm_up", 0) + 1)
+    return _with_schedule(parts, fit_to_limits("Clients", schedule, {"steps": limit}))
+
+
+def _get_schedule(parts: Parts) -> Any:
+    return parse_schedule(get_inner_options(parts.work).schedule)
+
+
+def _with_schedule[P: Parts](parts: P, schedule: Any) -> P:
+    work = replace_keeping(parts.work, inner_schedule=schedule)
+    if steps := getattr(parts.work, "_epoch_steps", ()):
+        object.__setattr__(work, "_epoch_steps", steps)
+    return replace(parts, work=work)
