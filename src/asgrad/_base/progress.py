@@ -86,7 +86,22 @@ def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
     shares_terminal = Console().is_terminal
     with Progress(console=console, transient=True, redirect_stdout=shares_terminal) as bar:
         task = bar.add_task(title, total=1.0)
-        yield lambda fraction: bar.advance(task, fraction)
+
+        def advance(fraction: float) -> None:
+            bar.update(task, advance=fraction, description=title + _get_label(advance))
+
+        yield advance
+
+
+def label_progress(progress: object, describe: Callable[[], str]) -> None:
+    """Add the current text of `describe` to a display of `progress_bar`, but not to a user's."""
+    if getattr(progress, "__module__", None) == __name__:
+        vars(progress)["describe"] = describe
+
+
+def _get_label(progress: object) -> str:
+    describe = vars(progress).get("describe")
+    return f" ({describe()})" if describe else ""
 
 
 def report_if_slow(title: str) -> Callable[[float], None]:
@@ -147,4 +162,4 @@ class _LineReporter:
             if elapsed < self._due:
                 return
             self._due = elapsed + min(elapsed, self._max_interval)
-            self._write(f"{self._title}: {self._done:.0%} after {elapsed:.0f} s")
+            self._write(f"{self._title}: {self._done:.0%} after {elapsed:.0f} s{_get_label(self)}")

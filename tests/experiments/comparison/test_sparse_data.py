@@ -200,7 +200,7 @@ def test_command_line_saves_and_resumes(tmp_path):
 def test_each_method_is_estimated_with_its_own_steps(monkeypatch):
     estimates = []
     monkeypatch.setattr(
-        cost, "_time_step", lambda _, __, is_sparse, evaluates: 1e3 * (not is_sparse)
+        cost, "_time_step", lambda _, __, is_sparse, *___, evaluates: 1e3 * (not is_sparse)
     )
     monkeypatch.setattr(cost.ComparisonCost, "check", lambda self, *_: estimates.append(self))
     for methods in ("pure", "pure+heavy-ball", ["pure", "pure+heavy-ball"]):

@@ -31,6 +31,7 @@ VALUES = {
     "tune_momentum": True,
     "momentum_forms": "server",
     "average": True,
+    "tuning_runs": 1,
 }
 """For each field, a value that changes the result."""
 REASONS = {

@@ -13,7 +13,7 @@ from asgrad import times as time_models
 from asgrad._base.catalog import catalogue
 from asgrad._base.settings import DEFAULT, GIVEN, TUNED, Component, Setting, read_fields, to_plain
 from asgrad._base.specs import label_name
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments.comparison.findings.records import Scenario
 from asgrad.experiments.comparison.findings.setup_record import (
     APPLIED,
@@ -31,8 +31,10 @@ from asgrad.experiments.comparison.findings.setup_record import (
     Subject,
 )
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.planning.run_counts import count_short_runs
 from asgrad.experiments.comparison.tuning.session import ReportedRuns
 from asgrad.experiments.comparison.variants.momentum import takes_plain_steps
+from asgrad.experiments.comparison.verdicts.few_runs import FEW_SEEDS
 from asgrad.experiments.comparison.verdicts.speedup import MIN_SEEDS
 from asgrad.kernels import is_builtin
 from asgrad.methods import TimedRounds
@@ -191,6 +193,9 @@ def describe_protocol(plan: ComparisonPlan) -> list[str]:
     rule = plan.rule
     if not plan.tuning_seeds:
         tuning = "Each method is reported at its best stepsize, on the seeds that chose it."
+    elif count_short_runs(plan):
+        runs = pluralize(plan.options.tuning_runs or 0, "full run")
+        tuning = f"Each method was tuned in at most {runs}, on one seed that is not reported."
     elif any(map(plan.has_choice, plan.recipes)):
         search = " by the precise search (precise=True)," * plan.is_precise
         tuning = f"The values marked as tuned were chosen{search} on seeds that are not reported."
@@ -202,8 +207,13 @@ def describe_protocol(plan: ComparisonPlan) -> list[str]:
         measure = "simulated time from which its smoothed curve stays at the target"
     else:
         measure = "simulated time at which it first meets the target"
-    if len(plan.seeds) < MIN_SEEDS:
-        verdict = f"Results are medians over the seeds; a verdict would need {MIN_SEEDS} of them."
+    if len(plan.seeds) < (fewest := FEW_SEEDS if plan.is_short else MIN_SEEDS):
+        verdict = f"Results are medians over the seeds; a verdict would need {fewest} of them."
+    elif plan.is_short:
+        verdict = (
+            f"Results are medians over {len(plan.seeds)} runs per method. A winner must beat every "
+            "other method in a paired t test, whose interval allows for imperfect tuning."
+        )
     else:
         verdict = (
             "Results are medians over the seeds, and a winner must beat every other method in a "
@@ -246,7 +256,8 @@ def _read_protocol(plan: ComparisonPlan, scenario: Scenario, grid: str) -> list[
         target = {"value": scenario.targets or None, "rule": scenario.target_source}
         components.append(_make_unmarked("target", target))
     if plan.tuning_seeds and any(map(plan.has_choice, plan.recipes)):
-        components.append(Component("tuning seeds", f"up to {len(plan.tuning_seeds)} other seeds"))
+        count = "one other seed" if plan.is_short else f"up to {len(plan.tuning_seeds)} other seeds"
+        components.append(Component("tuning seeds", count))
     if scenario.redraw_note:
         components.append(Component("data", scenario.redraw_note))
     return components

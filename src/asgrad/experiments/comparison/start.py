@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.running.backends import ReplayBackend
@@ -27,6 +29,12 @@ def check_resumed(
 
     This changes no file.
     """
+    old, new = writer.stored_requests.get("tuning_runs"), plan.options.tuning_runs
+    if new and new < (old or math.inf):
+        raise AsgradError(
+            f"compare: cannot resume {writer.target} with tuning_runs={new}, because it was begun "
+            f"with {old or 'no such limit'}; omit it, or choose another folder."
+        )
     writer.check(identity, digest_traces(plan, traces))
     check_code_is_unchanged(plan, writer, traces)
 

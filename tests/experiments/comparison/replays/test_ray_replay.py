@@ -48,6 +48,15 @@ def make_problem(in_worker):
 
 
 @pytest.mark.long
+def test_short_search_equals_a_local_one(real_ray):
+    arguments = ag.problems.Tridiagonal(6, n_workers=3, noise=0.1), "exponential", ["sync", "pure"]
+    remote, local = (
+        ag.compare(*arguments, tuning_runs=5, on=on, **OPTIONS) for on in ("ray", "threads")
+    )
+    assert repr((remote.cells, remote.tuning.trials)) == repr((local.cells, local.tuning.trials))
+
+
+@pytest.mark.long
 def test_averaged_comparison_equals_a_local_one(real_ray):
     arguments = ag.problems.Tridiagonal(6, n_workers=3, noise=0.1), "exponential", "pure"
     remote, local = (

@@ -177,7 +177,7 @@ def make_scenario(
         redraw_note="" if is_grid else problem.redraw_note,
         start=start,
         targets=targets,
-        target_source=AS_GIVEN,
+        target_source="none" if settings.tuning_runs and not targets else AS_GIVEN,
         target_metric=rule.metric_name,
         baseline=baseline,
         warnings=list(filter(None, problem._caveats)),

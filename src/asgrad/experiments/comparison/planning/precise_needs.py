@@ -17,6 +17,8 @@ def find_unmet_need(plan: ComparisonPlan) -> str:
     """Return why not all methods are tuned in a race, on which `precise` builds; empty if so."""
     if plan.is_grid:
         return f"the default protocol, got {plan.protocol!r}; omit protocol"
+    if plan.is_short:
+        return "the default search; omit tuning_runs"
     if not plan.rule.by_time:
         return "a time to target, but a final value is ranked; pass a target, or target='auto'"
     if not plan.rule.sustained:

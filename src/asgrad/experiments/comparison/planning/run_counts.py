@@ -11,6 +11,8 @@ from asgrad.experiments.comparison.variants.parameters import ParameterSpace
 from asgrad.experiments.comparison.verdicts.speedup import MIN_SEEDS
 from asgrad.methods.recipes import Recipe
 
+FEWEST_RUNS = 8
+"""The least `tuning_runs` for a verdict on several tuned quantities. One needs half as many."""
 _TUNING_RUNS = 25  # typical cost of one method's first three tuning rounds, in full runs
 _REFINING_RUNS = 12  # the cost of round 4
 _RACING_RUNS = 24  # takes its place in a race
@@ -28,6 +30,11 @@ def count_tuning_runs(plan: ComparisonPlan) -> int:
     return math.ceil(np.mean([_count_method_runs(plan.for_method(r), r) for r in plan.recipes]))
 
 
+def count_short_runs(plan: ComparisonPlan) -> int:
+    """Return the most tuning runs of all methods in one scenario, under `tuning_runs`."""
+    return (plan.options.tuning_runs or 0) * sum(map(plan.has_choice, plan.recipes))
+
+
 def count_search_runs(plan: ComparisonPlan, space: ParameterSpace) -> float:
     """Return the cost of one search of `space` for one learning rate."""
     n_lanes = max(plan.initial_grid(name).size for name in plan.problems)
@@ -42,7 +49,7 @@ def count_search_runs(plan: ComparisonPlan, space: ParameterSpace) -> float:
 
 def count_follow_up_runs(plan: ComparisonPlan) -> int:
     """Return the cost of a method's runs after the first reporting runs."""
-    if plan.is_grid:
+    if plan.is_grid or plan.is_short:
         return 0
     has_pairs = len(plan.recipes) > 1 and len(plan.seeds) >= MIN_SEEDS
     further = _PRECISE_FURTHER_RUNS if plan.is_precise else _FURTHER_RUNS
@@ -55,6 +62,8 @@ def count_follow_up_runs(plan: ComparisonPlan) -> int:
 def _count_method_runs(plan: ComparisonPlan, recipe: Recipe) -> float:
     if plan.is_grid or not plan.has_choice(recipe):
         return 0
+    if plan.options.tuning_runs:
+        return plan.options.tuning_runs
     scenario = next(iter(plan.problems))
     space = plan.get_parameters(scenario, recipe)
     if plan.has_two_rates(recipe):

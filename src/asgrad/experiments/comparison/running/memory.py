@@ -62,7 +62,7 @@ def count_final_bytes(plan: ComparisonPlan) -> int:
 
 def count_reported_stepsizes(plan: ComparisonPlan) -> int:
     """Return the number of stepsizes at which a method runs on the reporting seeds."""
-    if plan.tuning_seeds and plan.user_grid is None:
+    if plan.is_short or (plan.tuning_seeds and plan.user_grid is None):
         return 1
     return max(plan.initial_grid(name).size for name in plan.problems)
 
@@ -105,7 +105,8 @@ def simulate_pilot(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> Trace
 def _count_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> int:
     """Return the peak memory of one thread that replays `recipe` in `scenario`."""
     problem, seed = plan.problems[scenario], plan.seeds[0]
-    n_lanes, dtype = plan.initial_grid(scenario).size, resolve_dtype(problem, None)
+    n_lanes = 1 if plan.is_short else plan.initial_grid(scenario).size
+    dtype = resolve_dtype(problem, None)
     if is_module := problem._is_module:
         n_lanes = min(n_lanes, count_module_lanes(problem))
     other = problem._activation_bytes

@@ -204,7 +204,7 @@ class RunCache:
         plan = self._plan.for_method(recipe)
         setting: tuple[object, ...]
         setting = self._problems[scenario], plan.times[scenario].label, recipe.label, plan.horizon
-        setting += ("precise",) * plan.is_precise
+        setting += ("precise",) * plan.is_precise + (plan.options.tuning_runs,) * plan.is_short
         stepsizes = [None] if plan.user_grid is None else plan.user_grid.tolist()
         return [self._folder.locate("started", setting, run) for run in product(seeds, stepsizes)]
 

@@ -44,12 +44,14 @@ class NeededRun(NamedTuple):
 def report(session: Session, findings: Findings, given: Recipe, search: MethodSearch) -> Search:
     """Run the settings that `search` chose on the reporting seeds, and add them to `findings`.
 
-    The user's own stepsizes are all reported, beside the chosen one.
+    The user's own stepsizes are all reported, beside the chosen one, except with `tuning_runs`.
     """
     plan, settings = search.plan, search.get_settings()
     recipe = search.get_recipe(search.best.value)
     listed = plan.extra_stepsizes if plan.user_grid is None else plan.user_grid
-    stepsizes = unite_stepsizes([np.array([search.best.stepsize]), listed])
+    stepsizes = unite_stepsizes(
+        [np.array([search.best.stepsize]), listed[:0] if plan.is_short else listed]
+    )
     requests = [_request(session, findings, recipe, seed, stepsizes) for seed in plan.seeds]
     tuned = findings.tuned[given.label] = TunedMethod(recipe, settings, search.trials, requests)
     yield [_measure(session, findings, tuned, request) for request in requests]
@@ -167,4 +169,6 @@ def _measure(
     """Replay a reporting run. Exports may ask for either kind of time, so both are measured."""
     tuned.follow_up_keys.add(get_start_key(request.key))  # its densely evaluated start
     rules = [replace(session.plan.rule, criterion=name) for name in TIME_METRICS]
-    return session.pool.measure(request, rules, findings.scenario.targets)
+    return session.pool.measure(
+        request, rules, [] if session.plan.is_short else findings.scenario.targets
+    )

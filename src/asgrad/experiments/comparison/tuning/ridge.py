@@ -48,7 +48,7 @@ _MAX_RETREATS = 3
 _MAX_REFINEMENTS = 6
 _N_FINALISTS = 3
 _N_ROUNDS = 3
-_ADAM_STEPSIZE = 2.0**-5  # a distance per round, so larger than is usual per minibatch
+ADAM_STEPSIZE = 2.0**-5  # a distance per round, so larger than is usual per minibatch
 
 
 @dataclass
@@ -102,7 +102,7 @@ class RidgeSearch(MethodSearch):
 
     def _find_ridge(self) -> Search:
         """Try the initial rates, smaller ones while none improves the model, and steps of 4."""
-        typical = get_typical_stepsize(self.recipe) or _ADAM_STEPSIZE
+        typical = get_typical_stepsize(self.recipe) or ADAM_STEPSIZE
         center = Candidate(self._space.middle, min(typical, self.recipe.largest_stepsize / 2))
         yield [self._try_new(self._first, self._move(center, _STARTS))]
         start = self.scenario.start[self.rule.metric_name]

@@ -10,6 +10,7 @@ from asgrad.experiments.comparison.tuning.precise import PreciseSearch
 from asgrad.experiments.comparison.tuning.race import RaceSearch
 from asgrad.experiments.comparison.tuning.ridge import RidgeSearch
 from asgrad.experiments.comparison.tuning.session import Session
+from asgrad.experiments.comparison.tuning.short import ShortSearch
 from asgrad.methods.recipes import Recipe
 
 
@@ -19,7 +20,9 @@ def make_search(
     """Return the search that suits `recipe` and `rule`. The package's docstring lists them."""
     plan = session.plan.for_method(recipe)
     search = RidgeSearch if plan.has_two_rates(recipe) else MethodSearch
-    if search is MethodSearch and plan.races and rule.by_time and scenario.targets:
+    if plan.is_short:
+        search = ShortSearch
+    elif search is MethodSearch and plan.races and rule.by_time and scenario.targets:
         search = PreciseSearch if plan.is_precise else RaceSearch
     return search(plan, session.pool, session.simulator, scenario, recipe, rule)
 

@@ -12,6 +12,7 @@ from asgrad.experiments.comparison.findings.tuning_records import Trial, TunedSe
 from asgrad.experiments.comparison.measuring.follow_up import FollowUp
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.planning.plan import N_USUAL_SEEDS, ComparisonPlan
+from asgrad.experiments.comparison.planning.run_counts import count_short_runs
 from asgrad.experiments.comparison.replays.executor import ReplayChunk, ReplayPool
 from asgrad.experiments.comparison.running.simulation import Simulator, digest_traces
 from asgrad.methods.recipes import Recipe
@@ -68,6 +69,13 @@ class Session:
     def __post_init__(self) -> None:
         self.simulator = Simulator(self.plan, self.pool.force, self.traces)
         self.findings = {scenario.name: Findings(scenario) for scenario in self.plan.scenarios}
+
+    def describe_progress(self) -> str:
+        """Return how many runs of a plan with `tuning_runs` have ended."""
+        plan = self.plan
+        total = len(plan.scenarios) * (count_short_runs(plan) + len(plan.recipes) * len(plan.seeds))
+        n_done = sum(result.stepsizes.size for result in list(self.pool.results.values()))
+        return f"{n_done} of at most {total} runs"
 
     def get_first_traces(self) -> dict[tuple[str, int], Trace] | None:
         """Return the first scenario's traces by method and seed, once they are final."""

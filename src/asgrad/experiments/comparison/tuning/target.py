@@ -33,7 +33,7 @@ def find_target(session: Session, scenario: Scenario) -> _TargetSearch:
     """
     plan, findings = session.plan, session.findings[scenario.name]
     rule = replace(plan.rule, criterion=plan.rule.metric_name)
-    for is_baseline in (True, False) if not scenario.targets else ():
+    for is_baseline in (True, False) if not (scenario.targets or plan.is_short) else ():
         recipes = [r for r in plan.recipes if (r.label == BASELINE) == is_baseline]
         searches = {r.label: make_search(session, scenario, r, rule) for r in recipes}
         yield [search.run() for search in searches.values()]

@@ -7,6 +7,8 @@
 4. Follow up (`reporting.py`). Pairs that the first seeds do not settle get more, and a method that
    is narrowly behind also runs at the neighboring stepsizes. Methods that miss the target run
    longer, to tell a stall from a slow descent.
+
+With `tuning_runs`, only steps 2 and 3 are taken.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ def tune(session: Session, scenario: Scenario) -> Search:
     yield [_search_and_report(session, findings, recipe) for recipe in plan.recipes]
 
     is_timed = plan.rule.by_time and findings.scenario.targets
-    if is_timed or plan.tests_finals:
+    if (is_timed or plan.tests_finals) and not plan.is_short:
         cells = reporting.list_cells(session, findings)
         ranking = reporting.rank(session, findings, cells)
         neighbors = {label: each.settings.neighbors for label, each in findings.tuned.items()}
@@ -59,7 +61,12 @@ def _search_and_report(session: Session, findings: Findings, given: Recipe) -> S
     """Tune one method, and run the chosen settings on the reporting seeds."""
     second_cost, reporting_cost = _estimate_later(session, findings.scenario, given)
     search = make_search(session, findings.scenario, given, session.plan.rule)
-    yield from run_search(search)
+    for requests in search.run() if session.plan.is_short else run_search(search):
+        if session.plan.is_short:  # each was reserved from the start
+            cost = _estimate_run(session, findings.scenario, given)
+            session.pool.expect(-cost)
+            second_cost -= cost
+        yield requests
     session.pool.expect(-second_cost)
     yield from lift_limit(search, given)
     session.pool.expect(-reporting_cost)
@@ -71,6 +78,8 @@ def _estimate_later(session: Session, scenario: Scenario, recipe: Recipe) -> tup
     plan, cost = session.plan.for_method(recipe), _estimate_run(session, scenario, recipe)
     space = plan.get_second_space(scenario.name, recipe)
     n_second = run_counts.count_search_runs(plan, space) if space else 0.0
+    if plan.options.tuning_runs and plan.has_choice(recipe):
+        n_second = plan.options.tuning_runs
     return n_second * cost, len(plan.seeds) * cost
 
 

@@ -241,6 +241,14 @@ class ParameterSpace:
         others = {other[index] for other in tried}
         return find_edge(values[index], others, (span.minimum, span.maximum, UNLIMITED))
 
+    def allows(self, values: Values) -> bool:
+        """Return True if `values` are within the bounds of their ranges, and the recipe's."""
+        return bool(self._keep_valid([values])) and all(
+            (span.minimum is None or span.minimum <= x)
+            and (span.maximum is None or x <= span.maximum)
+            for span, x in zip(self.ranges, values, strict=True)
+        )
+
     def _keep_valid(self, combinations: Iterable[Values]) -> list[Values]:
         """Return the distinct `combinations` that the recipe accepts."""
         valid = []

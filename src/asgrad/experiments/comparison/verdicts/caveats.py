@@ -15,6 +15,7 @@ from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.measuring.selection import TIME_METRICS
 from asgrad.experiments.comparison.settings import EVEN
 from asgrad.experiments.comparison.variants.special_cases import name_without_limit
+from asgrad.experiments.comparison.verdicts.few_runs import describe_runs
 from asgrad.experiments.comparison.verdicts.rounding import has_converged
 from asgrad.experiments.comparison.verdicts.speedup import MIN_SEEDS
 
@@ -30,6 +31,9 @@ def describe_caveats(
         _describe_scored_model(outcomes, name),
         *_list_warnings(outcomes, name),
     ]
+    if outcomes[0].is_short:  # it has no dense starts
+        coarse = _describe_resolution(outcomes) if criterion in TIME_METRICS else ""
+        caveats = [*describe_runs(outcomes, criterion, name), coarse, *caveats]
     if criterion not in TIME_METRICS:
         is_tuned_for = criterion == outcomes[0].measure.name
         return [_describe_rounding(outcomes, name) if is_tuned_for else "", *caveats]

@@ -23,6 +23,7 @@ from asgrad._display.formatting import format_significant
 from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.experiments.comparison.findings.outcomes import Outcome, are_copies
 from asgrad.experiments.comparison.measuring.follow_up import MIN_GAP, Stage
+from asgrad.experiments.comparison.verdicts.few_runs import measure_gap
 from asgrad.experiments.comparison.verdicts.rounding import differ_by_rounding
 from asgrad.experiments.comparison.verdicts.speedup import UNCLEAR
 from asgrad.experiments.statistics import LEVEL, MedianBounds, bound_median
@@ -38,7 +39,8 @@ class Difference:
     Attributes
     ----------
     value : float
-        The median of the paired differences. A diverged run counts as infinitely bad.
+        The median of the paired differences. A diverged run counts as infinitely bad. With
+        `tuning_runs`, it is their mean unless a run diverged, and three seeds give a t interval.
     interval : tuple of two floats, or None
         The 95% interval of the median; None with fewer than six seeds, or if they all give a
         `TorchProblem` the same curves. If either method was tuned, it allows for imperfect tuning.
@@ -92,9 +94,14 @@ class Difference:
     @classmethod
     def _at_stage(cls, method: Outcome, other: Outcome, metric: str, stage: Stage) -> Difference:
         sign = METRICS[metric].sign
+        if gap := measure_gap(method, other, metric):
+            low, high = gap.interval or (0.0, 0.0)
+            verdict = gap.interval and (BETTER if high < 0 else WORSE if low > 0 else UNCLEAR)
+            mean, wide, narrow = gap.convert(lambda cost: 0.0 + sign * cost)
+            return cls(mean, wide, verdict, stage.n_seeds, seed_interval=narrow)
         lead = _measure_lead(method.all_finals(metric), other.all_finals(metric), sign, stage)
         value = 0.0 - sign * lead.low
-        if lead.interval is None:
+        if lead.interval is None or method.is_short:
             return cls(value, None, None, stage.n_seeds)
         low, high = sorted(0.0 - sign * end for end in lead.interval)
         ahead, behind = (method, other) if lead.low > 0 else (other, method)

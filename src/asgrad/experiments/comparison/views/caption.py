@@ -19,7 +19,7 @@ from asgrad.experiments.comparison.views.header import (
     split_settings,
 )
 from asgrad.experiments.comparison.views.labels import SUSTAINED_NOTE
-from asgrad.experiments.comparison.views.method_selection import SPREADS, MethodSelection
+from asgrad.experiments.comparison.views.method_selection import SPREADS, STD, MethodSelection
 from asgrad.experiments.comparison.views.remarks import (
     describe_forms,
     describe_given_stepsizes,
@@ -34,7 +34,9 @@ def make_caption(selection: MethodSelection, metrics: Sequence[str]) -> str:
     runs = [comparison for _, comparison in selection.comparisons]
     subject = " and ".join(replace(selection, metric=metric).quantity for metric in metrics)
     seeds = selection.seeds
-    if any(outcome.n_seeds > 1 for outcome in selection.outcomes):
+    if selection.spread == STD and all(o.is_short and o.n_seeds == 2 for o in selection.outcomes):
+        seeds = f"mean over {seeds}"
+    elif any(outcome.n_seeds > 1 for outcome in selection.outcomes):
         seeds = f"{SPREADS[selection.spread]} over {seeds}"
     records = [get_record(run) for run in runs]
     shared, own = split_settings(records)
@@ -85,4 +87,7 @@ def _describe_tuning(runs: Sequence[ComparisonLike]) -> str:
     if runs[0].tuning is None:
         return "at its best stepsize"
     is_tuned = any(run.tuning and run.tuning.trials for run in runs)
+    limits = dict.fromkeys(run.origin.get("asked", {}).get("tuning_runs") for run in runs)
+    if is_tuned and all(limits):
+        return f"tuned in at most {' or '.join(map(str, limits))} runs on another seed"
     return "tuned on other seeds" if is_tuned else "without tuning"

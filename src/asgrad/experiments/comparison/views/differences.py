@@ -39,4 +39,5 @@ def difference_note(rankings: Sequence[Ranking], name: Callable[[str], str] = st
     unit = ", in percentage points" if metric == "accuracy" else ""
     interval = ", with a 95% interval" if any(ranking.has_verdict for ranking in rankings) else ""
     subject = f"Difference to {' or '.join(dict.fromkeys(references))}"
-    return f"{subject}: median of the differences per seed{unit}{interval}."
+    average = "mean" if rankings[0]._first.is_short else "median"
+    return f"{subject}: {average} of the differences per seed{unit}{interval}."

@@ -20,6 +20,7 @@ from asgrad.experiments.comparison.findings.setup_record import RECIPE, SetupRec
 from asgrad.experiments.comparison.measuring.selection import SUSTAINED
 from asgrad.experiments.comparison.planning.precise_needs import ACCEPTS_PRECISE
 from asgrad.experiments.comparison.variants.momentum import SERVER_ONLY_NOTE, is_plain_sgd
+from asgrad.experiments.comparison.verdicts.few_runs import MORE_RUNS
 from asgrad.experiments.comparison.verdicts.verdict import Ranking
 from asgrad.experiments.comparison.views.labels import get_scenario, rank_scenarios
 from asgrad.methods import Minibatch, Sync
@@ -138,7 +139,8 @@ def describe_edges(
         if parts:
             finding = f"The best {subject} is {' or '.join(parts)}"
             if subject == "stepsize":
-                remarks.append(with_advice(finding, "try a wider grid", "; "))
+                advice = MORE_RUNS if any(s._is_short for s in summaries) else "try a wider grid"
+                remarks.append(with_advice(finding, advice, "; "))
             else:
                 remarks.append(f"{finding}; one beyond may be better.")
     return remarks

@@ -1,0 +1,131 @@
+"""The measurements in one setting. The docstring of `__main__` explains them."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import combinations, product
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+
+import asgrad as ag
+from asgrad.experiments.comparison.findings.outcomes import Outcome
+from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.tuning.short import ShortSearch
+from asgrad.experiments.comparison.verdicts.verdict import Ranking
+from asgrad.methods.recipes import Recipe
+from bench.short_search.settings import ONE_RATE, Setting
+
+N_RUNS, LEAD = 10, 1.5
+_SELECTING, _JUDGING = list(range(500, 504)), list(range(600, 608))
+_SPEEDS = 0.2, 0.4, 0.6, 0.8, 1.0, 1.3
+_Choice = tuple[Recipe, float]
+
+
+def add_twins(setting: Setting, count: int) -> list[tuple[Any, ...]]:
+    """Return the method, and `count` recipes that differ only by a clip that never acts."""
+    return [setting.parts, *((*setting.parts, f"clip:{i + 1}e30") for i in range(count))]
+
+
+@contextmanager
+def shifting_twins(seed: int) -> Iterator[None]:
+    """Let each twin start its search up to three times off in each learning rate."""
+    make_grid, set_up = ComparisonPlan.initial_grid, ShortSearch.__post_init__
+
+    def draw(recipe: Recipe | None) -> np.ndarray:
+        is_twin = recipe is not None and "clip" in recipe.label
+        rng = np.random.default_rng([seed, *(recipe.label if recipe else "").encode()])
+        return 3 ** rng.uniform(-1, 1, 2) if is_twin else np.ones(2)
+
+    def shift_grid(plan: ComparisonPlan, scenario: str, recipe: Recipe | None = None) -> np.ndarray:
+        return make_grid(plan, scenario, recipe) * (1 if plan.is_short else draw(recipe)[0])
+
+    def shift_start(search: ShortSearch) -> None:
+        set_up(search)
+        server, clients = (np.log2(draw(search.recipe)) * 1024).round() / 1024
+        search._start = search._start._replace(server=float(server), clients=float(clients))
+
+    with (
+        patch.object(ComparisonPlan, "initial_grid", shift_grid),
+        patch.object(ShortSearch, "__post_init__", shift_start),
+    ):
+        yield
+
+
+def measure_decay(setting: Setting, n_repetitions: int) -> dict[str, Any]:
+    """Return whether each default comparison of a method and its twin names a winner."""
+    winners = []
+    for seed in range(1, n_repetitions + 1):
+        with shifting_twins(seed):
+            (ranking,) = setting.compare(add_twins(setting, 1), seed=seed).rankings
+        winners.append(ranking.winner is not None)
+    return {"tags": setting.tags, "equal": winners}
+
+
+def measure_short(setting: Setting, n_repetitions: int) -> dict[str, Any]:
+    """Return the factor of each tuning, and the verdicts on equal methods and on leads."""
+    reference = _get_choice(setting.compare([setting.parts], seeds=1))
+    if "time" in setting.tags:  # the target is where the reference ends with half of the work
+        half = _run(setting, reference, _SELECTING, 0.5)
+        target = half.spread(half.measure.name)[0]
+        setting = setting._replace(arguments=setting.arguments | {"target": target})
+        reference = _get_choice(setting.compare([setting.parts], seeds=1))
+    choices, equal, leads = [], [], []
+    for seed in range(1, n_repetitions + 1):
+        with shifting_twins(seed):
+            comparison = setting.compare(add_twins(setting, 2), seed=seed, tuning_runs=N_RUNS)
+        choices.append(_get_choice(comparison))
+        outcomes, criterion = comparison.rankings[0].outcomes.values(), comparison.rule.criterion
+        equal += [_find_winner(*pair, criterion) is not None for pair in combinations(outcomes, 2)]
+        if setting.kind == ONE_RATE:
+            fast = setting.compare([setting.parts], LEAD, seed=seed, tuning_runs=N_RUNS)
+            pairs = product(fast.rankings[0].outcomes.values(), outcomes)
+            leads += [_find_winner(*pair, criterion) == 0 for pair in pairs]
+    best = min([reference, *choices], key=lambda choice: _score(setting, choice, _SELECTING))
+    scores = np.array([_score(setting, choice, _JUDGING) for choice in choices])
+    if "time" in setting.tags:
+        factors = scores / _score(setting, best, _JUDGING)
+    else:
+        curve = np.minimum.accumulate([_score(setting, best, _JUDGING, s) for s in _SPEEDS])
+        # Where the curve is flat, the speed nearest to 1 counts.
+        speeds = np.interp(-scores, -curve, np.log(_SPEEDS))
+        factors = np.where(scores == curve[_SPEEDS.index(1.0)], 1.0, np.exp(-speeds))
+    return {"tags": setting.tags, "factors": factors.tolist(), "equal": equal, "leads": leads}
+
+
+def _find_winner(first: Outcome, second: Outcome, criterion: str) -> int | None:
+    """Return the position of the winner of a pair, which may come from two comparisons."""
+    pair = [copy.replace(o, method=str(i), same_as=None) for i, o in enumerate((first, second))]
+    winner = Ranking.from_outcomes(pair, criterion).winner
+    return None if winner is None else int(winner)
+
+
+def _get_choice(comparison: ag.Comparison) -> _Choice:
+    """Return the tuned recipe and the stepsize of the first method."""
+    assert comparison.tuning
+    tuned = comparison.tuning.settings[0]
+    trace = next(
+        trace for (method, _), trace in comparison.traces.items() if method == tuned.method
+    )
+    return trace.recipe, tuned.stepsize
+
+
+def _run(setting: Setting, choice: _Choice, seeds: list[int], speed: float = 1.0) -> Outcome:
+    given = {"stepsizes": [choice[1]], "clients": None, "tune_momentum": False, "tuning_runs": 1}
+    (outcome,) = (
+        setting.compare([choice[0]], speed, seeds=seeds, **given).rankings[0].outcomes.values()
+    )
+    assert not outcome.is_tuned
+    return outcome
+
+
+def _score(setting: Setting, choice: _Choice, seeds: list[int], speed: float = 1.0) -> float:
+    """Return the median time, in which a miss counts as the budget, or the mean final cost."""
+    outcome = _run(setting, choice, seeds, speed)
+    if "time" in setting.tags:
+        return min(outcome.median_time, setting.arguments["until_time"])
+    costs = outcome.measure.sign * np.array(outcome.finals[outcome.measure.name])
+    return float(np.nan_to_num(costs, nan=np.inf).mean())
