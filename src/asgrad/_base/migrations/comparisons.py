@@ -21,6 +21,7 @@ These keys of run.json are optional. Parentheses hold the release that added eac
 - `asked.default_momentum`: `tune_momentum` was omitted, and got its adaptive default (0.17.0).
 - `edge_value` in `tuning.settings`: the value of the parameter that is at an edge (0.17.0).
 - `asked.tuning_runs`, and `n_runs` and `allowance` in `tuning.settings`: the short search (0.18.0).
+- `probes`: short runs of users' code while the run is unfinished, which reveal edits (0.18.0).
 
 The horizon has `jitter` only if the evaluations were shifted. If intervals allow for imperfect
 tuning, each of the `stages` holds the allowance as a third number. The name of a `Score` is

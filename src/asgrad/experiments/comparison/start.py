@@ -10,7 +10,7 @@ from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.running.backends import ReplayBackend
-from asgrad.experiments.comparison.running.edited_code import check_code_is_unchanged
+from asgrad.experiments.comparison.running.edited_code import check_code_is_unchanged, record_probes
 from asgrad.experiments.comparison.running.simulation import center_grids, digest_traces
 from asgrad.experiments.comparison.running.smoothness import keep_smoothness
 from asgrad.experiments.comparison.settings import ComparisonSettings
@@ -56,5 +56,7 @@ def start(
     plan = center_grids(plan, traces, force)
     if writer:
         plan = keep_smoothness(plan, writer)
+        if not backend.ray:  # the driver may lack the GPU that the runs need
+            record_probes(plan, writer, traces)
         writer.begin(identity, plan.requested(), digest_traces(plan, traces), settings)
     return Session(plan, backend.make_pool(plan, writer, progress, force), traces)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
@@ -29,6 +30,11 @@ def run(request, tmp_path):
         return ag.compare(problem, "linear", [method], protocol=protocol, **options)
 
     return run
+
+
+class Plain(ag.Estimator):
+    def compute(self, job):
+        job.send(job.gradient(job.x))
 
 
 def make_recipe(factor):
@@ -82,6 +88,54 @@ def test_edited_problem_is_rejected(run, error_line):
     run(make_problem(lambda: 0.5), "rennala")
     edited = make_problem(lambda: 0.0)
     assert "the code of the problem has changed" in error_line(lambda: run(edited, "rennala"))
+
+
+@pytest.mark.parametrize(("evaluations", "n_own"), [(2, 0), (20, 0), (2, 4), (20, 4)])
+def test_jobs_with_time_for_one_and_a_half_runs_finish(evaluations, n_own, tmp_path, error_line):
+    state = {"left": np.inf, "shift": 0.0}
+
+    def gradient(x, worker):
+        state["left"] -= 1
+        if state["left"] < 0:
+            raise KeyboardInterrupt
+        return x - 1 - state["shift"] * (worker == 1)
+
+    problem = ag.Problem(gradient=gradient, loss=lambda x: np.sum((x - 1) ** 2), dim=2, n_workers=3)
+    own = [type(f"Own{i}", (Plain,), {"name": f"own{i}"})() for i in range(n_own)]
+    methods = [("pure", part) for part in own] or ["sync", "pure", "sync+adam", "pure+adam"]
+    options = {"stepsizes": [0.01], "gradients": 1500, "metric": "loss", "seeds": 1, "threads": 1}
+    options |= {"evaluations": evaluations, "out": tmp_path / "run", "resume": "auto"}
+
+    def run_job():
+        state["left"] = 1.5 * 1500
+        with suppress(KeyboardInterrupt):
+            return ag.compare(problem, "linear", methods, **options).complete
+        return False
+
+    assert [run_job(), run_job()] == [False, False]
+    state["shift"] = 0.1
+    assert "the problem has changed" in error_line(run_job)
+    state["shift"] = 0.0
+    # A run that meets the default target at once is repeated with denser evaluations.
+    assert any(run_job() for _ in range(6))
+
+
+def test_method_without_results_may_be_corrected(tmp_path):
+    def compare(factor):
+        options = {"stepsizes": [0.1], "out": tmp_path / "run", "resume": "auto", "threads": 1}
+        return ag.compare(QUADRATIC, "linear", ["sync", make_recipe(factor)], **OPTIONS | options)
+
+    def interrupt(writer, key, result):
+        if key.method != "sync":
+            raise KeyboardInterrupt
+        save_piece(writer, key, result)
+
+    save_piece = ComparisonWriter.save_piece
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ComparisonWriter, "save_piece", interrupt)
+        with suppress(KeyboardInterrupt):
+            compare(-1)
+    assert compare(1).complete
 
 
 @pytest.mark.long

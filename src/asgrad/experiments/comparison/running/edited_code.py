@@ -1,7 +1,10 @@
 """Detecting that the user's code was edited after a resumed comparison stored its results.
 
 A hash of the source would miss helper functions and global variables, and would reject an edited
-comment. A few stored runs are therefore computed again.
+comment. The starts of a few stored runs are therefore computed again.
+
+The first evaluation of a run may be too late for a short job, or use a subsample. An unfinished
+comparison therefore also stores probes: the metrics after a few steps of each user-defined recipe.
 """
 
 from __future__ import annotations
@@ -12,10 +15,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice, product
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 
+from asgrad._base.instability import collect_instabilities
 from asgrad.engine.replay import Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError, warn
@@ -47,6 +52,9 @@ from asgrad.trace import Trace
 _RUN_LABEL = re.compile(r"(?P<recipe>.+)@(?P<length>[\d.e+-]+)/(?P<evaluations>\d+)")
 _NUMBER = re.compile(r"(?<=[=:])-?(?:0|[1-9]\d*)(?:\.\d*)?(?:e[+-]?\d+)?")
 _N_RUNS = 3  # with different parameters, because one value may leave code or workers unused
+_RUN_SHARE, _PROBE_SHARE = 0.25, 0.05  # of one run, for all stored starts and for all probes
+_PROBE_STEPS = 32
+_FEW_GRADIENTS = 64  # that may always be repeated, so that slow workers appear in short runs
 _ROUNDING = 100  # machine epsilons; other processors and batches sum in another order
 _AMPLIFICATION = 30  # an edit changes a curve this many times as much as rounding does
 _FLIPPED_SHARE = 0.01  # of the predictions, by rounding
@@ -59,14 +67,8 @@ def check_code_is_unchanged(
 
     `traces` are those of the methods as they were given, on the reporting seeds.
     """
-    simulator = Simulator(plan, force=True)
-    for suspects, key, recipe, horizon in _select_runs(plan, writer.cached):
-        problem = plan.draw_problem(key.scenario, key.seed, plan.get_validation(recipe, key.seed))
-        if key in traces:
-            trace = traces[key]
-        else:
-            trace = simulator.get(key.scenario, recipe, key.seed, horizon)
-        if not _has_changed(writer.cached[key], trace, problem, recipe, **horizon._replay_options):
+    for suspects, recipe, curves, trace, problem in _list_checks(plan, writer, traces):
+        if not _has_changed(curves, trace, problem, recipe, **plan.horizon._replay_options):
             continue
         code = f"the code of {' or '.join(suspects)}"
         finding = f"{recipe.label} gives a different curve than in the stored run"
@@ -76,6 +78,85 @@ def check_code_is_unchanged(
         )
 
 
+def record_probes(
+    plan: ComparisonPlan, writer: ComparisonWriter, traces: Mapping[Key, Trace]
+) -> None:
+    """Give `writer` the probes of `plan`. Those that resuming has just checked are kept."""
+    probes = list(_list_probes(plan, writer))
+    for _, key, recipe, stored in probes:
+        trace, problem = traces[key], plan.draw_problem(key.scenario, key.seed)
+        n_steps = min(max(int(_PROBE_SHARE * trace.n_steps / len(probes)), 1), _PROBE_STEPS)
+        grid = plan.for_method(recipe).initial_grid(key.scenario, recipe)
+        with suppress(Exception), collect_instabilities():  # the real runs report both
+            if not stored:
+                prepared = replace(prepare(trace, problem, [0, n_steps]), _stops_early=True)
+                result = replay(
+                    trace, problem, grid[(grid.size - 1) // 3], seeds=key.seed, recipe=recipe,
+                    prepared=prepared, force=True, **plan.horizon._replay_options,
+                )  # fmt: skip
+                # JSON has no NaN.
+                stored = {name: x.astype(str).tolist() for name, x in _cut(result, 2).items()}
+            writer.probes[f"{key.method} in {key.scenario}"] = stored
+
+
+def _list_probes(
+    plan: ComparisonPlan, writer: ComparisonWriter
+) -> Iterator[tuple[list[str], Key, Recipe, dict[str, Any] | None]]:
+    """Yield each probe's code, key and recipe, and its stored values if results depend on them."""
+    for scenario, problem in plan.problems.items():
+        keys = [key for key in writer.cached if key.scenario == scenario]
+        keys = [key._replace(method=re.sub("(/loss)?/sampled$", "", key.method)) for key in keys]
+        own = _name_problem_code(problem)
+        builtin = [recipe for recipe in plan.recipes if own and not _name_user_code(recipe)]
+        for recipe in [*builtin[:1], *filter(_name_user_code, plan.recipes)]:
+            names = _name_user_code(recipe)
+            is_used = any(_find_runs(plan, scenario, recipe, keys)) if names else bool(keys)
+            stored = writer.metadata.get("probes", {}).get(f"{recipe.label} in {scenario}")
+            key = Key(scenario, recipe.label, plan.seeds[0])
+            yield [*names, *own], key, recipe, stored if is_used else None
+
+
+def _list_checks(
+    plan: ComparisonPlan, writer: ComparisonWriter, traces: Mapping[Key, Trace]
+) -> Iterator[tuple[list[str], Recipe, Any, Trace, Problem]]:
+    """Yield the probes, and the starts of stored runs that fit or whose code has no other check."""
+    checked = set()
+    for suspects, key, recipe, stored in _list_probes(plan, writer):
+        if stored:
+            checked.add((key.scenario, *suspects))
+            curves = SimpleNamespace(**{name: np.array(x, float) for name, x in stored.items()})
+            yield suspects, recipe, curves, traces[key], plan.draw_problem(key.scenario, key.seed)
+    runs = list(_select_runs(plan, writer.cached))
+    budget = left = max(
+        _RUN_SHARE, _FEW_GRADIENTS / max(1, *(t.n_gradients for t in traces.values()))
+    )
+    simulator = Simulator(plan, force=True)
+    for suspects, key, recipe, horizon in runs:
+        shares = writer.cached[key].steps / max(writer.cached[key].steps[-1], 1)
+        last = max(np.count_nonzero(shares <= budget / len(runs)) - 1, int(np.argmax(shares > 0)))
+        if shares[last] > left and (key.scenario, *suspects) in checked:
+            continue
+        left -= shares[last]
+        checked.add((key.scenario, *suspects))
+        problem = plan.draw_problem(key.scenario, key.seed, plan.get_validation(recipe, key.seed))
+        trace = (
+            traces[key] if key in traces else simulator.get(key.scenario, recipe, key.seed, horizon)
+        )
+        yield (
+            suspects,
+            recipe,
+            SimpleNamespace(**_cut(writer.cached[key], last + 1)),
+            trace,
+            problem,
+        )
+
+
+def _cut(result: Result, n_evaluations: int) -> dict[str, np.ndarray]:
+    """Return what `_has_changed` reads of the first evaluations of `result`."""
+    start = {name: getattr(result, name)[:n_evaluations] for name in ("steps", *METRICS)}
+    return start | {"stepsizes": result.stepsizes, "seeds": result.seeds}
+
+
 def _select_runs(
     plan: ComparisonPlan, stored: Mapping[Key, Result]
 ) -> Iterator[tuple[list[str], Key, Recipe, Horizon]]:
@@ -83,8 +164,7 @@ def _select_runs(
     for scenario, problem in plan.problems.items():
         keys = [key for key in stored if key.scenario == scenario]
         keys.sort(key=lambda key: (key.seed in plan.tuning_seeds, -stored[key].steps[-1]))
-        is_own = not (isinstance(problem, CompiledProblem) and is_builtin(type(problem)))
-        own = ["the problem"] * is_own + ["the metric"] * bool(problem._own_metric)
+        own = _name_problem_code(problem)
         n_left = _N_RUNS if own else 0
         # Built-in recipes come first, so that an edited problem is told from an edited method.
         for given in sorted(plan.recipes, key=_name_user_code):
@@ -93,6 +173,11 @@ def _select_runs(
             for run in islice(runs, _N_RUNS if names else max(n_left, 0)):
                 yield [*names, *own], *run
                 n_left -= 1
+
+
+def _name_problem_code(problem: Problem) -> list[str]:
+    is_own = not (isinstance(problem, CompiledProblem) and is_builtin(type(problem)))
+    return ["the problem"] * is_own + ["the metric"] * bool(problem._own_metric)
 
 
 def _name_user_code(recipe: Recipe) -> list[str]:
@@ -161,7 +246,7 @@ def _has_changed(
     stored: Result, trace: Trace, problem: Problem, recipe: Recipe, **options: Any
 ) -> bool:
     """Return True if the best curve of `stored` differs from its replay by more than rounding."""
-    steps, index = np.unique(stored.steps, return_inverse=True)
+    steps, index = np.unique(stored.steps.astype(int), return_inverse=True)
     if steps[-1] > trace.n_steps:
         return True
     lane = np.argsort(stored.loss[-1])[0]
