@@ -31,8 +31,8 @@ from asgrad.methods.parts.encoders.default_feedback import without_default_feedb
 from asgrad.methods.parts.optimizers import SGD, Optimizer, Torch
 from asgrad.methods.parts.schedules import Schedule
 from asgrad.methods.parts.stepsizes import Constant, Stepsize
-from asgrad.methods.parts.work import Aggregator, Estimator, Work
-from asgrad.methods.parts.work.aggregator import check_inner_work
+from asgrad.methods.parts.work import Aggregator, Estimator, LocalSteps, Work
+from asgrad.methods.parts.work.aggregator import check_inner_work, take_steps
 from asgrad.methods.parts.work.estimator import (
     as_estimator,
     bind_workers,
@@ -97,7 +97,7 @@ class Parts:
         The number of gradients per job and the local steps between them, or an `Estimator`.
         Default: one gradient.
     aggregator : Aggregator, optional
-        The server's rule for the messages of `work`. One with its own local steps is the `work`.
+        The server's rule for the messages of `work`. With `LocalSteps`, both become the `work`.
     encoder : Encoder, optional
         Transforms each gradient on the worker, e.g. by compression or clipping.
     correction : Correction, optional
@@ -133,6 +133,9 @@ class Parts:
                 f"+{label(self.encoder)}, because workers that update a local model do not "
                 "know the run's progress; remove one of them."
             )
+        if (rule := self.aggregator) and (self.work is None or type(self.work) is LocalSteps):
+            object.__setattr__(self, "work", take_steps(rule, self.work) if self.work else rule)
+            object.__setattr__(self, "aggregator", None)
         if self.aggregator is not None:
             check_estimator(self.aggregator)
             check_inner_work(self.aggregator, self.work)

@@ -30,7 +30,7 @@ from asgrad.methods.parts.encoders import Download, Encoder
 from asgrad.methods.parts.encoders.chained import combine_encoders
 from asgrad.methods.parts.encoders.default_feedback import without_default_feedback
 from asgrad.methods.parts.work import Estimator, LocalSteps
-from asgrad.methods.parts.work.aggregator import Aggregator, adopt_options, take_steps
+from asgrad.methods.parts.work.aggregator import Aggregator, adopt_options
 from asgrad.methods.parts.work.local_estimator import LocalEstimator
 from asgrad.methods.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
 from asgrad.methods.recipes.clients import Clients, apply_clients
@@ -325,10 +325,10 @@ def _assemble(caller: str, spec: object, components: Iterable[Any]) -> Parts:
                 f"{PART_KINDS[name].title}."
             )
         parts[name] = chained or component
-    steps = parts.get("work")
-    if "aggregator" in parts and (steps is None or type(steps) is LocalSteps):
-        rule = parts.pop("aggregator")
-        parts["work"] = take_steps(rule, steps) if steps else rule
+    own_work = head and head.work
+    is_replaced = not own_work or type(own_work) is LocalSteps or isinstance(own_work, Aggregator)
+    if "aggregator" in parts and "work" not in parts and is_replaced:
+        parts["work"] = parts.pop("aggregator")
     takes_options = isinstance(parts.get("work"), Aggregator | LocalEstimator)
     if head and type(head.work) is LocalSteps and takes_options:
         parts["work"] = adopt_options(parts["work"], head.work)

@@ -110,3 +110,21 @@ def test_comparison_tunes_both_rules(problem):
 def test_conflicts_are_errors(recipe, text):
     with pytest.raises(ag.AsgradError, match=text):
         ag.simulate(recipe, TIMES, n_workers=3, steps=2)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "take_steps"),
+    [
+        (
+            ag.Recipe(ag.methods.Sync(), work=ag.work.LocalSteps(), aggregator=Ahead()),
+            take_sgd_steps,
+        ),
+        ((ag.Recipe(ag.methods.Sync(), work=Signs(n=3, stepsize=0.01)), Ahead()), take_sign_steps),
+    ],
+)
+def test_recipe_objects_combine_like_tuples(problem, recipe, take_steps):
+    x = problem.x0
+    models = [take_steps(lambda y, i=i: problem.gradient(y, i), x, {}) for i in range(3)]
+    expected = x - 0.5 * (x - models).clip(-0.02, 0.02).mean(axis=0)
+    trace = ag.simulate(recipe, TIMES, n_workers=3, steps=1)
+    assert abs(ag.replay(trace, problem, 0.5).models[:, 0] - expected).max() < 1e-9
