@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
     [
         (lambda out: ag.serve(out, "sync"), "pass --workers"),
         (lambda out: ag.serve(out, "d-psgd"), "gossip method"),
+        (lambda out: ag.serve(out, ("rounds", ag.optimizers.Torch(print))), "needs a module"),
         (lambda out: ag.serve(out, stepsize=0), "stepsize"),
         (lambda out: ag.serve(out, resume=True), "is not a run of asgrad serve"),
         (lambda out: ag.serve(resume="auto"), "requires out"),

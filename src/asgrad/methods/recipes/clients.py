@@ -35,6 +35,7 @@ from asgrad.methods.parts.work.local_options import (
     ADAM_OPTIONS,
     LocalOptions,
     check_optimizer,
+    get_inner_options,
 )
 from asgrad.methods.parts.work.local_steps import MAX_WORK
 from asgrad.methods.recipes.base import Recipe, replace_named
@@ -100,7 +101,7 @@ class Clients:
     accumulate : int >= 1, optional
         Minibatches per local step, which uses the mean of their gradients. Each counts as one
         gradient in a job's time and in a budget. Epochs, `local-sgd` and `rounds` may end a job
-        with a step of fewer minibatches. Default: 1.
+        with a step of fewer minibatches, which counts in W as a fraction. Default: 1.
 
     Notes
     -----
@@ -229,7 +230,8 @@ def apply_clients(
         if concurrency is None and (recipe.method.needs_sample_counts or not n_workers):
             raise AsgradError(
                 f"Clients: decay_per='trips' needs a concurrency for {recipe.label}, whose first "
-                "jobs may depend on the partition; give one, or use decay_per=step."
+                f"jobs may depend on the {'partition' if n_workers else 'number of workers'}; give "
+                "one, or use decay_per=step."
             )
         options["decay_trips"] = (
             concurrency or init_method(recipe.method, n_workers, 0).workers.size
@@ -291,7 +293,7 @@ def _set_local_work(recipe: Recipe, options: dict[str, Any]) -> Recipe:
         if "epochs" in options:
             raise AsgradError("it sets the number of local steps itself; give steps, not epochs.")
         if steps := options.pop("steps", None):
-            steps *= options.get("accumulate", 1)
+            steps *= options.get("accumulate", get_inner_options(recipe.work).accumulate)
             recipe = replace(recipe, method=_set_fastest_steps(recipe.method, steps), named=None)
     recipe = _with_own_work(recipe)
     work: Any = recipe.work

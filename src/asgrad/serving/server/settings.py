@@ -214,6 +214,11 @@ def parse_served_recipe(recipe: AnyRecipe) -> Recipe:
             "use rounds."
         )
     reject_estimator("serve", parsed.estimator, "the training loop computes the jobs; use ag.train")
+    if parsed.builds:
+        raise AsgradError(
+            f"serve: the optimizer {parsed.builds[0]} needs a module, which the server lacks; use "
+            "a built-in optimizer on the server, and your own in the training loop."
+        )
     if keeps_moments(parsed.work) or get_inner_options(parsed.work) != InnerOptions():
         raise AsgradError(
             f"serve: the training loop's optimizer takes the local steps, got {parsed.label}; "

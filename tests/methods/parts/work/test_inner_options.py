@@ -115,3 +115,19 @@ def test_length_on_real_workers(problem, limit, length):
 def test_bad_options_are_one_error(problem, options, text):
     with pytest.raises(ag.AsgradError, match=text):
         ag.compare(problem, TIMES, ["pure"], steps=5, clients=ag.Clients(**options))
+
+
+def test_steps_of_clients_count_the_accumulation_of_the_recipe():
+    recipe = "local-sgd:least=1+local-steps:inner_accumulate=2", ag.Clients(steps=4)
+    assert ag.simulate(recipe, TIMES, n_workers=N, steps=1).jobs.work.max() == 4 * 2
+
+
+def test_own_clients_say_why_a_decay_needs_a_concurrency():
+    with pytest.raises(ag.AsgradError, match="depend on the number of workers; give one"):
+        ag.simulate(("pure", ag.Clients(stepsize_decay=0.9)), TIMES, n_workers=N, steps=1)
+
+
+def test_warm_up_under_a_budget_names_both_fixes():
+    text = "use by=gradients, with warm_up in gradients, or give length= and by=steps"
+    with pytest.raises(ag.AsgradError, match=text):
+        ag.simulate("sync+cosine:warm_up=2", TIMES, n_workers=N, gradients=30)

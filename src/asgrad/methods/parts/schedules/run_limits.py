@@ -51,9 +51,13 @@ def fit_to_limits(caller: str, schedule: Any, limits: dict[str, Any]) -> Any:
         unit = schedule.by or ("steps" if schedule.warm_up else default or "seconds")
     limit = limits[unit]
     if not limit:
+        fix = f"give length= and by={unit}"
+        if default:
+            counted = f", with warm_up in {default}" if getattr(schedule, "warm_up", 0) else ""
+            fix = f"use by={default}{counted}, or {fix}"
         raise AsgradError(
             f"{caller}: +{label(schedule)} takes its length from the limit of the run, but there "
-            f"is no limit in {unit}; give length= and by=."
+            f"is no limit in {unit}; {fix}."
         )
     if isinstance(schedule, StepDecay):
         limit = (limit - schedule.warm_up) / _N_INTERVALS
