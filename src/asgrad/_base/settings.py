@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._base.named_function import NamedFunction
 from asgrad._base.private_text import hide, hide_unless_word, is_private
 from asgrad._base.specs import field_default, format_value, get_fields, is_own_field, label_name
 
@@ -56,7 +57,7 @@ def to_plain(value: Any, depth: int = 0, show: TextFilter = str) -> Any:
     """Return `value` in a form that JSON keeps. Data and code are described, and never run."""
     if isinstance(value, np.generic):
         value = value.item()
-    if isinstance(value, Enum):
+    if isinstance(value, Enum | NamedFunction):
         return value.name
     if value is None or isinstance(value, bool):
         return value

@@ -257,3 +257,16 @@ def test_lambdas_are_told_apart(problem):
     for name, build in builds.items():
         expected = problem.loss(loops.run_ddp(make_model(), build, RATE, 24))
         assert result.runs("", name)[0].loss[-1, 0] == pytest.approx(expected, abs=1e-9)
+
+
+def test_stored_comparison_names_and_takes_the_function_of_its_clients(problem, tmp_path):
+    clients, folder = make_clients(), tmp_path / "run"
+    result = compare(problem, ["pure"], clients=clients, stepsizes=[0.4], steps=5, out=folder)
+    line = str(result.setup()).partition("work: ")[2]
+    assert "optimizer=adamw()" in line
+    assert "adam_decay" not in line  # the function sets its own
+    trace = ag.Comparison.load(folder, methods="pure", clients=clients).trace("", "pure", 0)
+    expected = loops.run_asynchronous_diloco(make_model(), loops.adamw, RATE, 3, 5)
+    assert abs(ag.replay(trace, problem, 0.4).models[:, 0] - expected).max() < 1e-10
+    with pytest.raises(ag.AsgradError, match="clients must be those of the run"):
+        ag.Comparison.load(folder, methods="pure", clients=make_clients(loops.muon))

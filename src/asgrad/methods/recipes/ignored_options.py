@@ -40,7 +40,7 @@ from asgrad.methods.parts.work import (
     LocalSteps,
     Scaffold,
 )
-from asgrad.methods.parts.work.local_options import has_epochs, keeps_moments
+from asgrad.methods.parts.work.local_options import get_build, has_epochs, keeps_moments
 from asgrad.methods.recipes.base import PART_KINDS, Parts, Recipe
 from asgrad.methods.recipes.federated import FedProx
 from asgrad.methods.recipes.round_weights import weighs_state
@@ -130,6 +130,8 @@ def _explain_idle(recipe: Recipe, component: Any, name: str) -> str:
             return "stepsize_decay is 1"
         case LocalSteps(), "optimizer" | "adam_decay" if not keeps_moments(component):
             return "optimizer is not adam"
+        case LocalSteps(), "momentum" | "weight_decay" | "adam_decay" if get_build(component):
+            return f"{component.optimizer} sets the options of the optimizer"
         case LocalSteps(stepsize=0), "proximal":
             return "the local stepsize is 0"
         case Buffered(concurrency=None) | CA2FL(concurrency=None), "sampling":
