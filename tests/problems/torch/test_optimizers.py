@@ -265,6 +265,7 @@ def test_stored_comparison_names_and_takes_the_function_of_its_clients(problem, 
     line = str(result.setup()).partition("work: ")[2]
     assert "optimizer=adamw()" in line
     assert "adam_decay" not in line  # the function sets its own
+    assert "The server's optimizer is SGD" in " ".join(result.to_latex().split())
     trace = ag.Comparison.load(folder, methods="pure", clients=clients).trace("", "pure", 0)
     expected = loops.run_asynchronous_diloco(make_model(), loops.adamw, RATE, 3, 5)
     assert abs(ag.replay(trace, problem, 0.4).models[:, 0] - expected).max() < 1e-10

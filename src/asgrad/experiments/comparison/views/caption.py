@@ -78,8 +78,8 @@ def _describe_momentum(selection: MethodSelection, runs: Sequence[ComparisonLike
         return []
     whose = "" if len(known) == len(selection.labels) else f" of {', '.join(known)}"
     parts = (part for run in runs for row in get_record(run).subjects for part in row.components)
-    has_local_adam = any(part.values.get("optimizer") == "adam" for part in parts)
-    subject = "The server's optimizer" if has_local_adam else "The optimizer"
+    has_inner = any(part.values.get("optimizer", "sgd") != "sgd" for part in parts)
+    subject = "The server's optimizer" if has_inner else "The optimizer"
     return [f"{subject}{whose} is SGD without momentum."]
 
 
