@@ -17,6 +17,7 @@ import typer
 
 import asgrad as ag
 from asgrad.cli.serve import _exit_unless_successful
+from asgrad.serving.server.absences import Absences
 from asgrad.serving.server.run_folder import verify_served_run
 from asgrad.serving.server.settings import DEFAULT_RECIPE
 
@@ -58,7 +59,11 @@ FAST, SLOW = partial(loop, 0), partial(loop, 1)
 @pytest.fixture
 def serve(virtual, tmp_path):
     options = {"until_time": END, "own_data": True, "decay": 0.0}
-    return lambda *loops, **more: virtual.serve_threads(tmp_path / "run", loops, **options | more)
+
+    def serve(*loops, name="run", **more):
+        return virtual.serve_threads(tmp_path / name, loops, **options | more)
+
+    return serve
 
 
 def get_weight(run):
@@ -87,6 +92,21 @@ def test_run_on_equal_data_goes_on_at_full_speed(serve, spread, own_data):
     run = serve(FAST, slow, own_data=own_data, until_time=6.0)
     assert get_weight(run) == pytest.approx(0, abs=0.01)  # 0.94 ** 100 is 0.002
     assert (run.status, run.warnings) == ("time", [])
+
+
+def test_equal_data_are_never_held_back(serve, monkeypatch):
+    """The run has the same steps and the same model as without any handling of absences."""
+
+    def run_with_events(name):
+        fast, slow = partial(FAST, "pause", 0.5), partial(SLOW, "failure", 1.0, spread=0.0)
+        serve(fast, slow, name=name, own_data=None, until_time=3.0)
+        run = serve(FAST, name=name, own_data=None, until_time=3.5, resume=True)
+        return run.status, run.trace.step_times.tolist(), get_weight(run)
+
+    guarded = run_with_events("guarded")
+    for hook in ("count", "restore"):
+        monkeypatch.setattr(Absences, hook, lambda *_: None)
+    assert run_with_events("plain") == guarded
 
 
 @pytest.mark.parametrize("event", ["nan", long("pause"), long("failure")])
@@ -123,8 +143,18 @@ def test_resume_does_not_favor_the_fast_worker(serve, delay, status):
     serve(FAST, SLOW, until_time=EVENT)
     others = [partial(SLOW, delay=delay)] if delay < math.inf else []
     run = serve(FAST, *others, until_time=EVENT + 3, resume=True)
-    assert get_weight(run) == pytest.approx(REST, abs=0.12 if delay else 0.05)
+    assert get_weight(run) == pytest.approx(REST, abs=0.05)
     assert run.status == status
+
+
+def test_resumed_model_stands_still_without_a_worker(serve):
+    before = get_weight(serve(FAST, SLOW, until_time=2.0))
+    assert get_weight(serve(FAST, until_time=3.0, resume=True)) == before
+
+
+def test_resume_that_only_writes_the_results_misses_nothing(serve):
+    serve(FAST, SLOW, until_time=2.0)
+    assert serve(steps=0, resume=True).warnings == []
 
 
 def test_command_fails_if_data_are_missing():

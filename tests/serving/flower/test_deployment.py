@@ -162,8 +162,12 @@ def test_late_node_trains_and_killed_node_blocks_nothing(tmp_path):
     jobs = trace.jobs
     assert [worker for worker, _, joined in trace.header.nodes if joined > 0] == [2]
     assert set(jobs.worker[jobs.fate == JobStatus.APPLIED]) == {0, 1, 2}
-    # Worker 2 had no node for its first job.
-    assert jobs.worker[jobs.fate == JobStatus.LOST].tolist() == [2, 1]
+    # `pure` keeps one job per worker in flight, so each absence loses exactly one: the first job of
+    # worker 2, which had no node yet, and the last job of worker 1.
+    first, last = np.flatnonzero(jobs.worker == 2)[0], np.flatnonzero(jobs.worker == 1)[-1]
+    assert np.flatnonzero(jobs.fate == JobStatus.LOST).tolist() == [first, last]
+    assert trace.absences.worker.tolist() == [2, 1]
+    assert np.isnan(trace.absences.end_time).tolist() == [False, True]
 
 
 def test_telemetry_and_update_check_are_disabled():

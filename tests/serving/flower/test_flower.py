@@ -747,6 +747,18 @@ def test_resume_after_grid_failure(tmp_path, error_line):
     assert len(trace.header.nodes) == 6
 
 
+@pytest.mark.parametrize("recipe", ["pure", "sync"])
+def test_resumed_run_notices_that_its_updates_were_deleted(recipe, tmp_path, error_line):
+    """A server that exceeds most_bytes, and is killed before its next checkpoint, leaves that."""
+    run_flower(federation(3), recipe, folder=tmp_path, jobs=6)
+    shutil.rmtree(tmp_path / "deltas")
+    with pytest.warns(ag.errors.AsgradWarning, match="earlier deltas were deleted"):
+        run = run_flower(federation(3), recipe, folder=tmp_path, jobs=12, resume=True).run
+    assert run.trace.header.gradients == "not kept"
+    assert not (tmp_path / "deltas").exists()
+    assert "exceeded most_bytes" in error_line(lambda: verify_flower_run(tmp_path))
+
+
 def test_resume_with_fewer_nodes_records_absences(tmp_path):
     run_flower(federation(3), folder=tmp_path, jobs=9)
     with pytest.warns(ag.errors.AsgradWarning, match="1 of 3 nodes answered"):

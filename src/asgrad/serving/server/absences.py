@@ -44,6 +44,14 @@ class Absences:
         self.workers: dict[int, bool] = {}
         self._n_steps = 0
         """The steps since the last time that nobody was absent."""
+        self._awaits_return = False
+
+    def restore(self) -> None:
+        """Hold the model still until the workers of a resumed run have returned.
+
+        Their first steps have no correction and a new optimizer, so one job can erase much.
+        """
+        self._awaits_return = self._stragglers.data_differ and not self._same_data
 
     @property
     def fraction(self) -> float:
@@ -60,10 +68,12 @@ class Absences:
                 "may learn little until they return"
             )
         self._n_steps = self._n_steps + steps if self.workers else 0
+        self._awaits_return &= bool(self.workers)
 
     def get_factor(self) -> float:
         """Return the factor of the next updates, if no correction represents the absent data."""
-        return math.exp(-self._n_steps / FADING_STEPS) if self._stragglers.scales else 1.0
+        factor = 0.0 if self._awaits_return else math.exp(-self._n_steps / FADING_STEPS)
+        return factor if self._stragglers.scales else 1.0
 
     def describe_missing(self, is_stopped_on_purpose: bool) -> str:
         """Describe the data without which the run has ended; "" if there are none."""

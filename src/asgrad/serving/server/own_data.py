@@ -36,6 +36,7 @@ The weighted sum of h then grows with X, and pulls the model back like a proxima
 A new process has h = 0. So after a resume, and once all absent workers are replaced, every h starts
 again from zero. Until it has grown, the updates are scaled to the weights "workers", and fade out
 during an absence. That scaling decays at the rate of the leak. Without any h, it never ends.
+After a resume, the updates count only once every worker has sent one.
 """
 
 from __future__ import annotations

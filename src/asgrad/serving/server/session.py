@@ -160,6 +160,7 @@ class ServedSession(Session):
             self._restore(state)
             self._budget.restore(state["initial_steps"])
             self._budget.stragglers.restore(state["stragglers"])
+            self._budget.absences.restore()
             self._own_data.reset()
             self.is_budget_spent = self._budget.is_spent
         else:
