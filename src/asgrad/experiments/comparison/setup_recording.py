@@ -113,7 +113,7 @@ def record_recipe(
         "jobs": [trace.summary.n_computed for trace in runs.traces],
         "gradients": [trace.n_gradients for trace in runs.traces],
     }
-    if plan.horizon.gradients:  # the last round may be incomplete, and a method may drop jobs
+    if plan.horizon.gradients or plan.horizon.jobs:  # a round may be incomplete, or a job dropped
         used = [t.jobs.work[np.unique(t.contributions.job)] for t in runs.traces]
         counts[APPLIED] = [int(work.sum()) for work in used]
     medians = {name: round(float(np.median(values))) for name, values in counts.items()}

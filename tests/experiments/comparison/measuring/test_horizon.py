@@ -128,9 +128,10 @@ def test_added_point_is_evaluated_like_the_sweep(tmp_path, jitter):
     assert [is_even(point.comparison) for point in sweep.points] == [jitter is False] * 2
 
 
-def test_table_of_a_budget_in_gradients_has_the_time_and_the_applied_work():
+@pytest.mark.parametrize("unit", ["gradients", "jobs"])
+def test_table_of_a_budget_of_work_has_the_time_and_the_applied_work(unit):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    options = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "gradients": 7}
+    options = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", unit: 7}
     run = ag.compare(problem, "fixed:1,2", ["sync"], **options)
     for table in (str(run), run.to_markdown()):
         # Three rounds of 2 s use six gradients. The seventh arrives a second later.

@@ -26,7 +26,7 @@ PER_JOB = "one per job"
 PER_UNTIMED_JOB = "one per job, but one per gradient in a timed round"
 PER_GRADIENT = "one per gradient"
 APPLIED = "applied_gradients"
-"""Under a budget in gradients, the key of those that entered a step."""
+"""Under a budget of work, the key of the gradients that entered a step."""
 MEAN_MODEL = Component("scored model", "the mean of the workers' models")
 """The component of a recipe whose workers each have their own model."""
 AVERAGING = Component("averaged model", "polynomial-decay averaging with power 8")

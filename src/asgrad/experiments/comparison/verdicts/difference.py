@@ -43,7 +43,7 @@ class Difference:
         `tuning_runs`, it is their mean unless a run diverged, and three seeds give a t interval.
     interval : tuple of two floats, or None
         The 95% interval of the median; None with fewer than six seeds, or if they all give a
-        `TorchProblem` the same curves. If either method was tuned, it allows for imperfect tuning.
+        user's problem the same curves. If either method was tuned, it allows for imperfect tuning.
     verdict : str or None
         "better", "worse" or "no clear difference"; None without an interval.
     n_seeds : int
