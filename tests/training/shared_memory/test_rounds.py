@@ -107,3 +107,17 @@ def test_error_in_a_gradient_wakes_the_waiting_threads():
 )
 def test_threads_run_freely_only_on_iid_data(make, expected):
     assert rounds.choose_round_length(make()) == expected
+
+
+def test_threads_sleep_for_a_while_after_spinning_fails_at_once(monkeypatch):
+    monkeypatch.setattr(rounds, "cpu_count", lambda: 2)
+    cells = np.zeros(rounds.N_ROUNDS + 2 * rounds.LINE, np.int64)
+    meeting = rounds.Rounds([np.zeros(32, np.int64)] * 2, cells, ROUND_JOBS, NEVER)
+
+    def spins_after(n_rounds):
+        cells[rounds.ROUND_END] = n_rounds
+        meeting.begin()
+        return cells[rounds.ROUND_END] == NEVER
+
+    assert spins_after(1000)
+    assert [spins_after(n) for n in [1] + [0] * 16] == [False] * 16 + [True]
