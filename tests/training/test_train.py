@@ -165,7 +165,9 @@ def test_replay_takes_missing_constants_from_trace():
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("method", ["pure", "pure:wait=2", "ringleader"])
-@pytest.mark.parametrize("optimizer", [*catalogue(ag.optimizers), "amsgrad:max_delay=1"])
+@pytest.mark.parametrize(
+    "optimizer", [*sorted(catalogue(ag.optimizers).keys() - {"torch"}), "amsgrad:max_delay=1"]
+)
 def test_optimizers_replay_bit_for_bit(optimizer, method, dtype):
     problem = quadratic()
     run = ag.train(problem, f"{method}+{optimizer}", 0.5, steps=60, dtype=dtype)

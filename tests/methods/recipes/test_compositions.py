@@ -147,7 +147,7 @@ def cases(draw: st.DrawFn) -> Case:
         if title not in ("method", "gossip", "recipe") and draw(st.booleans()):
             parts = catalogue(package).items()  # estimators have their own tests of composition
             names = [name for name, part in parts if not issubclass(part, ag.Estimator)]
-            name = draw(st.sampled_from(names))
+            name = draw(st.sampled_from([name for name in names if name != "torch"]))
             components.append(spelt(name, draw(st.sampled_from(ROWS[name].settings))))
     try:
         recipe = parse_recipe("test", tuple(components))

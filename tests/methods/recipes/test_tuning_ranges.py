@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 CATALOG = [
     name if kind in ("method", "gossip", "recipe") else f"sync+{name}"
     for name, kind in kinds_by_name().items()
+    if name != "torch"  # needs a function
 ]
 
 

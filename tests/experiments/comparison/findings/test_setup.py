@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
 QUICK = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "threads": 1}
 RELEASES = Path(__file__).parents[3] / "compat" / "releases"
 CANDIDATES = (
+    *("cosine:length=5", "build()", "cap", "lmo"),
     *(True, False, 1, 2, 3, 7, 0.25, 0.5, 2.5, 0.001, (1, 2, 3, 4)),
     *(
         "adam",
@@ -77,7 +78,7 @@ def test_different_recipes_of_the_catalog_have_different_records():
         cls for package in component_packages().values() for cls in catalogue(package).values()
     ]
     for cls in classes:
-        component = cls()
+        component = cls(print, 1.0) if cls is ag.optimizers.Torch else cls()
         seen = {}
         names = {field.name for field in fields(cls)}
         for changed in (component, *vary(component)):
