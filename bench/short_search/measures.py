@@ -15,6 +15,8 @@ import asgrad as ag
 from asgrad.experiments.comparison.findings.outcomes import Outcome
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.tuning.short import ShortSearch
+from asgrad.experiments.comparison.variants import momentum
+from asgrad.experiments.comparison.variants.client_recipes import as_ordinary
 from asgrad.experiments.comparison.verdicts.verdict import Ranking
 from asgrad.methods.recipes import Recipe
 from bench.short_search.settings import ONE_RATE, Setting
@@ -34,6 +36,7 @@ def add_twins(setting: Setting, count: int) -> list[tuple[Any, ...]]:
 def shifting_twins(seed: int) -> Iterator[None]:
     """Let each twin start its search up to three times off in each learning rate."""
     make_grid, set_up = ComparisonPlan.initial_grid, ShortSearch.__post_init__
+    takes_forms = momentum.takes_all_forms
 
     def draw(recipe: Recipe | None) -> np.ndarray:
         is_twin = recipe is not None and "clip" in recipe.label
@@ -48,7 +51,11 @@ def shifting_twins(seed: int) -> Iterator[None]:
         server, clients = (np.log2(draw(search.recipe)) * 1024).round() / 1024
         search._start = search._start._replace(server=float(server), clients=float(clients))
 
+    def takes_all_forms(recipe: Recipe) -> bool:  # as an encoder, the clip would exclude some
+        return takes_forms(copy.replace(as_ordinary(recipe), encoder=None))
+
     with (
+        patch.object(momentum, "takes_all_forms", takes_all_forms),
         patch.object(ComparisonPlan, "initial_grid", shift_grid),
         patch.object(ShortSearch, "__post_init__", shift_start),
     ):
