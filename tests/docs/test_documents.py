@@ -38,7 +38,7 @@ _PROGRAMS = ("asgrad", "chmod", "export", "flwr", "pip", "ray", "torchrun")
 _ON_RAY = "docs/guide/training.md"
 _LONG = [
     f"docs/guide/{name}.md"
-    for name in ("choosing", "comparing", "federated", "sweeps", "worker-times")
+    for name in ("choosing", "comparing", "federated", "language-models", "sweeps", "worker-times")
 ]
 _WITHOUT_WARNINGS = ("README.md", "docs/guide/tutorial.md")
 WITH_CODE = [name for name in DOCUMENTS if _CODE.search((ROOT / name).read_text("utf-8"))]

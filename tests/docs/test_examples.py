@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 import runpy
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 from matplotlib.image import imread
 
 import asgrad as ag
 from cli.helpers import asgrad
+from compat.command_line import command
 from support.shown_output import check_output, find_block, read_blocks
 
 pytestmark = pytest.mark.slow
@@ -94,6 +98,35 @@ def test_compare_methods(run_example, tmp_path):
     # On non-IID data, pure is biased toward the fast workers. With tuned momentum, sync beats ace.
     assert run_example("compare_methods")["unbeaten"] == "sync"
     assert imread(tmp_path / "comparison.png").std() > 0
+
+
+@pytest.mark.slow
+def test_example_table_leads_to_predictions(tmp_path, monkeypatch, no_warnings):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(EXAMPLES / "sweep_workers/machines.csv", tmp_path)
+    printed = command("advise --data machines.csv --label status --test 0.2 --times fixed:1,1,2,5")
+    command(printed.replace(f"{tmp_path}{os.sep}", "").splitlines()[-1].partition("asgrad ")[2])
+    command("predict runs/train machines.csv --out predictions.csv")
+    truth, predictions = pd.read_csv("machines.csv").status, pd.read_csv("predictions.csv")
+    assert (predictions.prediction == truth).mean() > truth.value_counts(normalize=True).max()
+
+
+@pytest.mark.long
+def test_language_model(run_example, monkeypatch, tmp_path):
+    """A short study on a text whose next byte is certain, which then resumes without training."""
+    pytest.importorskip("torch")
+    (tmp_path / "text.txt").write_text("abcdefg" * 2000)
+    monkeypatch.setattr(sys, "argv", ["study", "text.txt", "--seconds", "15", "--tuning-runs", "2"])
+    first = run_example("language_model")
+    result = ag.Comparison.load("runs/language-model")
+    table = (tmp_path / "runs/language-model.tex").read_text("utf-8")
+    for name in "DDP", "DiLoCo", "Async DiLoCo", "Rounds", "Discounted":
+        losses = result.runs("", name)[0].test_loss[:, 0]
+        assert losses[0] > math.log(200)
+        assert losses[-1] < losses[0] - 0.5
+        assert name in table
+    assert imread(tmp_path / "runs/language-model.png").std() > 0
+    assert run_example("language_model") == first
 
 
 @pytest.mark.slow

@@ -5,14 +5,12 @@ import re
 import shutil
 from pathlib import Path
 
-import pandas as pd
 import pytest
 
 from compat.bitwise import describe_platform
-from compat.command_line import command
 from experiments.standard_suite.test_networks import needs_images
 from experiments.standard_suite.test_suite import PLATFORM
-from support.shown_output import UPDATE, matches, read_blocks
+from support.shown_output import UPDATE, read_blocks
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
@@ -21,22 +19,6 @@ README = ROOT / "README.md"
 def find_code(text):
     (code,) = (block.code for block in read_blocks(README) if text in block.code)
     return code
-
-
-@pytest.mark.slow
-def test_table_leads_to_predictions(tmp_path, monkeypatch, no_warnings):
-    monkeypatch.chdir(tmp_path)
-    copy, *lines = find_code("asgrad advise").replace("\\\n", " ").splitlines()
-    shutil.copy(ROOT / copy.split()[1], tmp_path)
-    advise, train, predict = (line.partition("#")[0].removeprefix("asgrad ") for line in lines)
-    printed = command(advise).replace(f"{tmp_path}{os.sep}", "")
-    assert matches(f"asgrad {train}", printed.splitlines()[-1])
-    (shown,) = (block.shown for block in read_blocks(README) if "asgrad advise" in block.code)
-    assert matches(" ".join(["...", *shown.split()]), " ".join(printed.split()))
-    command(train)
-    command(predict)
-    truth, predictions = pd.read_csv("machines.csv").status, pd.read_csv("predictions.csv")
-    assert (predictions.prediction == truth).mean() > truth.value_counts(normalize=True).max()
 
 
 @pytest.mark.parametrize(
