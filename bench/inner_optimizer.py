@@ -21,9 +21,9 @@ from asgrad.problems.torch import TorchProblem
 from bench.processor import describe_processor
 from bench.pytorch import loss, make_transformer
 
-N_WORKERS, N_LOCAL, N_BATCHES, BATCH, N_SAMPLES, N_PAIRS = 4, 10, 2, 8, 512, 5
+N_WORKERS, N_LOCAL, N_BATCHES, BATCH, N_SAMPLES, N_PAIRS = 4, 20, 2, 8, 512, 5
 INNER, OUTER, WARM_UP, GOAL = 1e-3, 0.7, 4, 1.1
-ROUNDS = {48: 2, 192: 1}  # by width
+ROUNDS = {48: 5, 192: 1}  # by width
 
 
 def build(module: nn.Module, lr: float) -> torch.optim.Optimizer:
