@@ -133,7 +133,8 @@ def _list_checks(
     simulator = Simulator(plan, force=True)
     for suspects, key, recipe, horizon in runs:
         shares = writer.cached[key].steps / max(writer.cached[key].steps[-1], 1)
-        last = max(np.count_nonzero(shares <= budget / len(runs)) - 1, int(np.argmax(shares > 0)))
+        n_fitting = int(np.count_nonzero(shares <= budget / len(runs)))
+        last = max(n_fitting - 1, int(np.argmax(shares > 0)))
         if shares[last] > left and (key.scenario, *suspects) in checked:
             continue
         left -= shares[last]
