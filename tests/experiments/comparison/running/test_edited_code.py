@@ -120,6 +120,31 @@ def test_jobs_with_time_for_one_and_a_half_runs_finish(evaluations, n_own, tmp_p
     assert any(run_job() for _ in range(6))
 
 
+def test_edit_that_needs_a_delay_is_noticed_in_an_unfinished_run(tmp_path, error_line, monkeypatch):
+    """The first step of a run has no delay, and the first evaluation is too late to repeat."""
+    powers, save_piece = [1], ComparisonWriter.save_piece
+
+    class Discounted(ag.Aggregator):
+        def receive(self, server, message, job):
+            return message / (1 + server.step - job.step) ** powers[0]
+
+    def save_and_interrupt(*arguments):
+        save_piece(*arguments)
+        raise KeyboardInterrupt
+
+    def compare():
+        options = {"clients": "steps=10,stepsize=0.02", "stepsizes": [0.3], "steps": 30}
+        options |= {"evaluations": 2, "seeds": 2, "out": tmp_path / "run", "resume": "auto"}
+        ag.compare(QUADRATIC, "linear", [("pure", Discounted())], metric="loss", **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ComparisonWriter, "save_piece", save_and_interrupt)
+        with suppress(KeyboardInterrupt):
+            compare()
+    powers[0] = 2
+    assert "the code of Discounted has changed" in error_line(compare)
+
+
 def test_method_without_results_may_be_corrected(tmp_path):
     def compare(factor):
         options = {"stepsizes": [0.1], "out": tmp_path / "run", "resume": "auto", "threads": 1}

@@ -54,6 +54,7 @@ _NUMBER = re.compile(r"(?<=[=:])-?(?:0|[1-9]\d*)(?:\.\d*)?(?:e[+-]?\d+)?")
 _N_RUNS = 3  # with different parameters, because one value may leave code or workers unused
 _RUN_SHARE, _PROBE_SHARE = 0.25, 0.05  # of one run, for all stored starts and for all probes
 _PROBE_STEPS = 32
+_FEW_STEPS = 4  # may take that many times the share, because delays and momentum need two steps
 _FEW_GRADIENTS = 64  # that may always be repeated, so that slow workers appear in short runs
 _ROUNDING = 100  # machine epsilons; other processors and batches sum in another order
 _AMPLIFICATION = 30  # an edit changes a curve this many times as much as rounding does
@@ -83,9 +84,10 @@ def record_probes(
 ) -> None:
     """Give `writer` the probes of `plan`. Those that resuming has just checked are kept."""
     probes = list(_list_probes(plan, writer))
+    n_gradients = max(trace.n_gradients for trace in traces.values())
     for _, key, recipe, stored in probes:
         trace, problem = traces[key], plan.draw_problem(key.scenario, key.seed)
-        n_steps = min(max(int(_PROBE_SHARE * trace.n_steps / len(probes)), 1), _PROBE_STEPS)
+        n_steps = _count_probe_steps(trace, n_gradients / len(probes))
         grid = plan.for_method(recipe).initial_grid(key.scenario, recipe)
         with suppress(Exception), collect_instabilities():  # the real runs report both
             if not stored:
@@ -97,6 +99,13 @@ def record_probes(
                 # JSON has no NaN.
                 stored = {name: x.astype(str).tolist() for name, x in _cut(result, 2).items()}
             writer.probes[f"{key.method} in {key.scenario}"] = stored
+
+
+def _count_probe_steps(trace: Trace, n_gradients: float) -> int:
+    """Return the steps of a probe whose part of the longest run is `n_gradients`."""
+    n_steps = trace.n_steps * n_gradients / max(trace.n_gradients, 1)
+    wanted = max(_PROBE_SHARE * n_steps, min(_FEW_STEPS, _FEW_STEPS * _PROBE_SHARE * n_steps), 1)
+    return min(int(wanted), _PROBE_STEPS, trace.n_steps)
 
 
 def _list_probes(
