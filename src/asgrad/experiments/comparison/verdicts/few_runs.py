@@ -96,6 +96,8 @@ def describe_runs(
     )
     if tuned and is_hidden and criterion in (*TIME_METRICS, first.measure.name):
         sizes = ", ".join(f"{_format_allowance(o)} for {name(o.method)}" for o in tuned)
+        if all(math.isinf(o.tuning_allowance) for o in tuned):
+            sizes = _format_allowance(tuned[0])
         advice = f"To narrow that, {MORE_RUNS}, or tune less, as with tune_momentum=False"
         notes.append(with_advice(f"Further tuning might gain {sizes}", advice))
     return notes
