@@ -9,7 +9,7 @@ import torch
 
 import asgrad as ag
 from asgrad._base.migrations.data_rules import PREPARATION
-from asgrad.problems.fingerprint import fingerprint
+from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.problems.rereading import match_fingerprint
 from asgrad.problems.torch import TokenWindows, TorchProblem
 from asgrad.problems.torch.global_rng import seed_global_rngs
@@ -166,3 +166,13 @@ def test_perplexity_against_tokens(tmp_path):
     assert run.to_frame().perplexity.tolist() == pytest.approx(expected.tolist())
     curve = ag.Comparison.load(tmp_path).plot(x="tokens").axes[0].lines[0]
     assert curve.get_xdata().tolist() == [0, 16, 32, 48]  # two batches of two windows of four
+
+
+def test_a_longer_text_is_described_as_other_data():
+    def describe(n_tokens):
+        data = TokenWindows(np.arange(n_tokens) % 4, 4)
+        module = torch.nn.Embedding.from_pretrained(torch.eye(4), freeze=False)
+        loss = torch.nn.CrossEntropyLoss()
+        return fingerprint(TorchProblem(module, loss, data, n_workers=2, batch=2))
+
+    assert difference(describe(100), describe(200)) == "other data"
