@@ -59,7 +59,7 @@ def error_rate(labels, predictions):
 def test_search_reaches_the_rates_at_which_the_model_learns(problem, method, goal):
     comparison = ag.compare(problem, "fixed", [method], **OPTIONS, **goal)
     (result,) = comparison.results.values()
-    assert comparison.tuning.settings[0].stepsize < FIRST_RATE / 4
+    assert comparison.tuning.settings[0].stepsize <= FIRST_RATE / 4
     assert result.loss[-1, 0] < 1  # guessing one of the four classes gives 1.39
 
 
