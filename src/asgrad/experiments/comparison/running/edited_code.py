@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._base.instability import collect_instabilities
+from asgrad._base.named_function import NamedFunction
 from asgrad.engine.replay import Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError, warn
@@ -191,13 +192,17 @@ def _name_problem_code(problem: Problem) -> list[str]:
 
 
 def _name_user_code(recipe: Recipe) -> list[str]:
-    """Return the class names of the components that are user-defined or hold a user's function."""
-    return [
+    """Return the names of the components that are user-defined or hold a user's function."""
+    names = [
         type(component).__name__
         for component in (recipe.named, recipe.method, *recipe.stages)
-        if component is not None
-        and (not is_builtin(type(component)) or any(map(callable, vars(component).values())))
+        if component is not None and (not is_builtin(type(component)) or _holds_function(component))
     ]
+    return [*names, *map(str, recipe.builds)]
+
+
+def _holds_function(component: object) -> bool:
+    return any(callable(x) and not isinstance(x, NamedFunction) for x in vars(component).values())
 
 
 def _find_runs(
