@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
-import numpy as np
 import torch
 
 from asgrad.errors import AsgradError, describe_error, short_repr
+from asgrad.problems.torch.copying import deep_copy
 from asgrad.problems.torch.resident_model import Tensors, is_out_of_memory
 
 Build = Callable[[torch.nn.Module, float], Any]
@@ -29,13 +29,15 @@ class ModuleOptimizer:
     """
 
     def __init__(self, problem: Any, build: Build, lr: float, pieces: Tensors):
-        dtype = np.dtype(str(pieces[0].dtype).removeprefix("torch."))
-        replica = problem._module.make_replica(dtype)
-        self._parameters, self._name = replica._parameters, f"the optimizer {build}"
+        original, self._name = problem._module.module, f"the optimizer {build}"
+        self._parameters = [torch.nn.Parameter(piece.new_empty(0)) for piece in pieces]
+        tensors = {id(part): part for part in (*original.parameters(), *original.buffers())}
+        trained = (id(part) for part in original.parameters() if part.requires_grad)
+        module = deep_copy(original, tensors | dict(zip(trained, self._parameters, strict=True)))
         self._optional: Collection[int] = problem.optional_tensors
         self._view(pieces)
         try:
-            built = build(replica.module, lr)
+            built = build(module, lr)
         except AsgradError:
             raise
         except Exception as error:
@@ -50,7 +52,7 @@ class ModuleOptimizer:
                 f"{short_repr(built)}."
             )
         self.groups = [group for each in self.optimizers for group in each.param_groups]
-        own = set(map(id, replica.module.parameters()))
+        own = set(map(id, module.parameters()))
         if not all(id(part) in own for group in self.groups for part in group["params"]):
             raise AsgradError(f"{self._name} must use only parameters of the module that it gets.")
         self._rates = [x.item() if torch.is_tensor(x := g.get("lr")) else x for g in self.groups]
