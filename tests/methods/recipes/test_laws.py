@@ -201,12 +201,13 @@ FIELDS = [
 def test_invalid_parameter_is_rejected(cls, field, error_line):
     """Constructors and recipe strings give the same message."""
     is_text = field.type in ("str", "str | None")
+    needed = {"build": "build()"} if cls is ag.optimizers.Torch and field.name != "build" else {}
     for value in ("pork", *([] if is_text else (float("nan"), -7)), [], object()):
-        text = error_line(lambda v=value: cls(**{field.name: v}))
+        text = error_line(lambda v=value: cls(**needed, **{field.name: v}))
         assert f": {field.name} must " in text or "Valid: " in text, text
         if isinstance(value, float | int | str):
             begin = "" if issubclass(cls, recipes.Named | methods.AnyMethod) else "pure+"
-            spec = f"{begin}{cls.name}:{field.name}={value}"
+            spec = f"{begin}{cls.name}:{field.name}={value}" + ",build=build()" * len(needed)
             assert error_line(lambda s=spec: parse_recipe("test", s)).endswith(text)
 
 

@@ -157,7 +157,7 @@ class Clients:
         object.__setattr__(self, "optimizer", name_function(self.optimizer))
         for name, value in _get_options(self).items():
             if name == "schedule":
-                object.__setattr__(self, name, check_schedule("Clients", value))
+                object.__setattr__(self, name, check_schedule("Clients", name, value))
             elif name == "concurrency":
                 check_integer("Clients", name, value, minimum=1)
             elif name in ("epochs", "steps", "accumulate"):

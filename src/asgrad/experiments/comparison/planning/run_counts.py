@@ -32,7 +32,8 @@ def count_tuning_runs(plan: ComparisonPlan) -> int:
 
 def count_short_runs(plan: ComparisonPlan) -> int:
     """Return the most tuning runs of all methods in one scenario, under `tuning_runs`."""
-    return (plan.options.tuning_runs or 0) * sum(map(plan.has_choice, plan.recipes))
+    n_runs = plan.options.tuning_runs
+    return n_runs * sum(map(plan.has_choice, plan.recipes)) if n_runs else 0
 
 
 def count_search_runs(plan: ComparisonPlan, space: ParameterSpace) -> float:

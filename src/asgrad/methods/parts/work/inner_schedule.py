@@ -16,12 +16,12 @@ compute_factor = Cosine.kernel
 """The kernel that all built-in schedules share."""
 
 
-def check_schedule(caller: str, spec: object) -> str:
-    """Validate a schedule for local steps, and return its label."""
+def check_schedule(caller: str, name: str, spec: object) -> str:
+    """Validate the option `name`, a schedule for local steps, and return its label."""
     schedule = parse_schedule(spec) if isinstance(spec, str) else spec
     if not (isinstance(schedule, Schedule) and is_builtin(type(schedule))):
         names = ", ".join(catalogue(exporting_package(Schedule)))
-        raise AsgradError(f"{caller}: the schedule must be one of {names}, got {short_repr(spec)}.")
+        raise AsgradError(f"{caller}: {name} must be one of {names}, got {short_repr(spec)}.")
     if (unit := vars(schedule)["by"]) not in (None, "steps"):
         raise AsgradError(f"{caller}: the schedule counts local steps; remove by={unit}.")
     return label(schedule, given=True)

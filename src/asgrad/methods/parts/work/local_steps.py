@@ -153,7 +153,8 @@ class LocalSteps(LocalOptions, Work, HasDefaults):
         self._check_options(caller)
         check_optimizer(caller, self.optimizer, self.momentum, self.adam_decay, self.weight_decay)
         if self.inner_schedule is not None:
-            object.__setattr__(self, "inner_schedule", check_schedule(caller, self.inner_schedule))
+            text = check_schedule(caller, "inner_schedule", self.inner_schedule)
+            object.__setattr__(self, "inner_schedule", text)
         if self.inner_clip is not None:
             check_positive(caller, "inner_clip", self.inner_clip)
         if self.inner_accumulate is not None:
