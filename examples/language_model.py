@@ -16,7 +16,7 @@ from torch import nn
 import asgrad as ag
 from asgrad.problems.torch import TokenWindows, TorchProblem
 
-SIZES = {  # "large" has 10.8 million parameters, and needs a GPU
+SIZES = {  # "large" has 11 million parameters, and needs a GPU
     "small": {"width": 48, "depth": 1, "length": 32, "batch": 4, "seconds": 50},
     "large": {"width": 384, "depth": 6, "length": 256, "batch": 16, "seconds": 100},
 }
