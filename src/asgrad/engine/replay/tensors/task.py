@@ -16,8 +16,8 @@ from asgrad.engine.replay.buffers import ReplayBuffers, allocate_buffers
 from asgrad.engine.replay.loop import EVALUATION, PAUSE, STEP, ReplayCalls, replay_loop
 from asgrad.engine.replay.plan import Plan
 from asgrad.engine.replay.tensors.calls import RULES, make_tensor_calls
-from asgrad.engine.replay.tensors.host_task import ModuleTask
 from asgrad.engine.replay.tensors.job_queue import Jobs
+from asgrad.engine.replay.tensors.module_task import ModuleTask
 from asgrad.engine.replay.torch_support import estimate_torch_bytes
 from asgrad.errors import AsgradError
 from asgrad.methods.parts.work.estimator import takes_tensors
