@@ -63,7 +63,7 @@ class Discounted(ag.Aggregator):
 
 
 def read_tokens(path):
-    """Return the bytes of a file, or those of Python's help texts."""
+    """Return the bytes of a file; by default, use Python's help texts."""
     if path is not None:
         return np.memmap(path, np.uint8, "r")
     # Some topics repeat paragraphs of others, which would leak into the test set.

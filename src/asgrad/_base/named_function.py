@@ -22,7 +22,7 @@ class NamedFunction:
     def __call__(self, *arguments: Any) -> Any:
         if self.function is None:
             raise AsgradError(
-                f"{self.name} is a function of the program that began the run; pass the recipe or "
+                f"{self.name} is a function of the program that started the run; pass the recipe or "
                 "the clients that have it again."
             )
         return self.function(*arguments)

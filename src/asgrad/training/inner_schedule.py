@@ -11,7 +11,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
 from asgrad.methods import LocalSGD, TimedRounds
 from asgrad.methods.recipes import Recipe
-from asgrad.methods.recipes.inner_length import with_inner_length, with_length_of
+from asgrad.methods.recipes.inner_length import with_gradient_budget, with_inner_length
 from asgrad.problems.base import Problem
 from asgrad.times import AnyTimes, Fixed
 from asgrad.training.workers.virtual import Virtual
@@ -25,7 +25,7 @@ def fit_inner_schedule(
     if isinstance(workers, Virtual):
         times = workers.times
     elif limits["gradients"]:
-        return with_length_of(recipe, limits["gradients"], problem.n_workers)
+        return with_gradient_budget(recipe, limits["gradients"], problem.n_workers)
     elif isinstance(recipe.method, LocalSGD | TimedRounds):  # real speeds set the sizes of its jobs
         limits = {}
     else:

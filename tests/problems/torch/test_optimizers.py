@@ -1,4 +1,4 @@
-"""Users' `torch.optim` optimizers on the workers and on the server, beside plain loops."""
+"""Users' `torch.optim` optimizers on the workers and on the server, against plain loops."""
 
 from dataclasses import dataclass
 from functools import partial
@@ -269,5 +269,5 @@ def test_stored_comparison_names_and_takes_the_function_of_its_clients(problem, 
     trace = ag.Comparison.load(folder, methods="pure", clients=clients).trace("", "pure", 0)
     expected = loops.run_asynchronous_diloco(make_model(), loops.adamw, RATE, 3, 5)
     assert abs(ag.replay(trace, problem, 0.4).models[:, 0] - expected).max() < 1e-10
-    with pytest.raises(ag.AsgradError, match="clients must be those of the run"):
+    with pytest.raises(ag.AsgradError, match="clients must match the run"):
         ag.Comparison.load(folder, methods="pure", clients=make_clients(loops.muon))

@@ -32,7 +32,7 @@ def check_resumed(
     old, new = writer.stored_requests.get("tuning_runs"), plan.options.tuning_runs
     if new and new < (old or math.inf):
         raise AsgradError(
-            f"compare: cannot resume {writer.target} with tuning_runs={new}, because it was begun "
+            f"compare: cannot resume {writer.target} with tuning_runs={new}, because it started "
             f"with {old or 'no such limit'}; omit it, or choose another folder."
         )
     writer.check(identity, digest_traces(plan, traces))

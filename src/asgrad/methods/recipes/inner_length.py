@@ -34,10 +34,10 @@ def with_inner_length[P: Parts](parts: P, trace: Trace) -> P:
     if not has_open_length(parts := with_stored_length(parts, trace.header.recipe)):
         return parts
     n_gradients = int(trace.jobs.work[trace.first_steps >= 0].sum())
-    return with_length_of(parts, n_gradients, trace.n_workers)
+    return with_gradient_budget(parts, n_gradients, trace.n_workers)
 
 
-def with_length_of[P: Parts](parts: P, n_gradients: int, n_workers: int) -> P:
+def with_gradient_budget[P: Parts](parts: P, n_gradients: int, n_workers: int) -> P:
     """Return `parts` with a schedule that spans `n_gradients` of all workers, and its warm-up."""
     schedule = _get_schedule(parts)
     length = n_gradients / (n_workers * get_inner_options(parts.work).accumulate)

@@ -100,7 +100,7 @@ def count_state_blocks(problem: Any, build: Build) -> int:
 
 
 def check_saving(problem: Any, build: Build) -> str:
-    """Raise unless the optimizer continues alike from its saved state. Return its options."""
+    """Raise unless saving and loading preserves the optimizer's steps. Return its options."""
     _N_BLOCKS.pop(problem._module, None)  # `build` may read variables that have changed
     blocks = np.zeros(count_state_blocks(problem, build) * problem.dim, problem.dtype)
     first, second = _Trial(problem, build), _Trial(problem, build)

@@ -186,7 +186,7 @@ def test_larger_number_continues_the_search(monkeypatch, tmp_path, error_line):
     longer, n_runs = counted.compare(tuning_runs=6, out=out, resume=True)
     assert n_runs <= 2 * (2 + 3) + 1
     assert str(longer) == str(counted.compare(tuning_runs=6)[0]) == str(ag.Comparison.load(out))
-    assert "begun with 6" in error_line(
+    assert "started with 6" in error_line(
         lambda: counted.compare(tuning_runs=5, out=out, resume=True)
     )
 

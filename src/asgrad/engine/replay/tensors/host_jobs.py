@@ -60,5 +60,5 @@ class HostJobs:
 
     def save(self, worker: int, state: np.ndarray) -> None:
         """Write the state of a worker's optimizer to `state`, from which its last job started."""
-        save_state(self._computer.kept[worker], state)
+        save_state(self._computer.worker_states[worker], state)
         self._n_saves[worker] = state.item(0)

@@ -60,7 +60,7 @@ class JobComputer:
 
     Attributes
     ----------
-    kept : dict
+    worker_states : dict
         By worker, the moments of the built-in AdamW, or a `ModuleOptimizer`.
     """
 
@@ -71,7 +71,7 @@ class JobComputer:
         self._is_plain = work is None or work.sums_gradients
         self._accumulate, self._clip, _ = get_inner_options(work)
         self._rule, self._build = local_step_parameters(work, problem.n_workers), get_build(work)
-        self.kept: dict[int, Any] = {}
+        self.worker_states: dict[int, Any] = {}
 
     def compute(self, model: ResidentModel, job: JobSpec, x: Tensor, out: Tensor) -> None:
         """Compute `job` on `model`; `x` and `out` have shape (dim,)."""
@@ -84,7 +84,7 @@ class JobComputer:
         eta = work.local_stepsize if work else 0.0
         scale = (eta if work and work.pseudo_gradient else 1.0) * decay
         if job.is_fresh:
-            self.kept.pop(job.worker, None)
+            self.worker_states.pop(job.worker, None)
         if self._build or (work and work.adam):
             take_steps = self._take_own_steps if self._build else self._take_adam_steps
             take_steps(model, job, eta, decay, x, out)
@@ -152,12 +152,12 @@ class JobComputer:
         assert work is not None
         model.load(x)
         y, weight_decay = model.pieces, float(work.adam[3])
-        moments = self.kept.get(job.worker)
+        moments = self.worker_states.get(job.worker)
         if moments is None:
             first, second = (model.split(torch.zeros_like(out)) for _ in range(2))
             moments = _Moments(first, second)
         if keeps_moments(work):
-            self.kept[job.worker] = moments
+            self.worker_states[job.worker] = moments
         moved, base = (y, eta) if eta else (model.split(out.zero_()), -1.0)
         is_fused = bool(eta) and not model.optional
         options = *map(float, work.adam[:3]), weight_decay * is_fused
@@ -176,7 +176,7 @@ class JobComputer:
     ) -> None:
         """Write x − y to `out`, where y ends the steps of the worker's `torch.optim` optimizer."""
         model.load(x)
-        optimizer = self.kept.get(job.worker) or self.start_optimizer(model, job.worker)
+        optimizer = self.worker_states.get(job.worker) or self.start_optimizer(model, job.worker)
         for g, factor in self._iterate(model, job, x):
             optimizer.step(model.pieces, g, decay * factor)
             del g
@@ -186,5 +186,5 @@ class JobComputer:
         """Give `worker` a new optimizer, which `build` creates at the vector of `model`."""
         assert self._build is not None
         optimizer = ModuleOptimizer(self._problem, self._build, self._rule.item(0), model.pieces)
-        self.kept[worker] = optimizer
+        self.worker_states[worker] = optimizer
         return optimizer

@@ -31,7 +31,7 @@ def with_clients(recipe: Recipe, clients: Clients | None, problem: Problem) -> R
     """Return `recipe` with the work that `clients` or its method set, and an unchanged label."""
     ordinary = as_ordinary(recipe)
     applied = with_method_work(apply_clients(ordinary, clients, problem.n_workers, problem))
-    return recipe if applied is ordinary else _with_label_of(recipe, applied)
+    return recipe if applied is ordinary else _preserve_label(recipe, applied)
 
 
 def with_limits(
@@ -40,7 +40,7 @@ def with_limits(
     """Return `recipe` with the default length of its schedule, and an unchanged label."""
     ordinary = as_ordinary(recipe)
     fitted = with_default_length("compare", ordinary, steps, until_time, gradients=gradients)
-    return recipe if fitted is ordinary else _with_label_of(recipe, fitted)
+    return recipe if fitted is ordinary else _preserve_label(recipe, fitted)
 
 
 def with_default_period(recipe: Recipe, n_workers: int) -> Recipe:
@@ -52,10 +52,10 @@ def with_default_period(recipe: Recipe, n_workers: int) -> Recipe:
     if optimizer.share * every > 1:
         every = int(1 / optimizer.share)
     fitted = replace(as_ordinary(recipe), optimizer=replace(optimizer, every=DefaultInt(every)))
-    return _with_label_of(recipe, fitted)
+    return _preserve_label(recipe, fitted)
 
 
-def _with_label_of(recipe: Recipe, completed: Recipe) -> Recipe:
+def _preserve_label(recipe: Recipe, completed: Recipe) -> Recipe:
     return ClientRecipe(**vars(completed), given=as_given(recipe), title=get_title(recipe))
 
 

@@ -1,4 +1,4 @@
-"""Recipes that the user has named, and functions whose names must tell recipes apart."""
+"""Named recipes, and unique labels for recipes whose functions share a name."""
 
 from __future__ import annotations
 
