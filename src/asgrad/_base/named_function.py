@@ -22,8 +22,8 @@ class NamedFunction:
     def __call__(self, *arguments: Any) -> Any:
         if self.function is None:
             raise AsgradError(
-                f"{self.name} is a function of the program that started the run; pass the recipe or "
-                "the clients that have it again."
+                f"{self.name} is a function of the program that started the run; pass the recipe "
+                "or the clients that have it again."
             )
         return self.function(*arguments)
 

@@ -7,5 +7,5 @@ scalars stay in NumPy, so a step reads no value from the device. All modules her
 - `calls`: the loop's calls, from each part's tensor rule or from its kernel on host copies.
 - `optimizers`, `corrections`, `encoders`, `wire_formats`: the tensor rules.
 - `jobs`, `job_queue`: gradients and local steps, and their order.
-- `module_task`, `host_jobs`, `server_optimizer`: users' `torch.optim` optimizers, also in runs on arrays.
+- `module_task`, `host_jobs`, `server_optimizer`: users' `torch.optim` optimizers, also on arrays.
 """
