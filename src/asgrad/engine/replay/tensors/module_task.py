@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, field
@@ -10,23 +9,18 @@ from functools import cached_property
 from typing import Any
 
 import numpy as np
-import torch
 
 from asgrad.engine.replay.batching import LaneResults, ReplayTask
 from asgrad.engine.replay.buffers import ReplayBuffers, count_kept_state
 from asgrad.engine.replay.loop import ReplayCalls, make_calls, make_python_calls, replay_loop
 from asgrad.engine.replay.python_code import make_hooks
 from asgrad.engine.replay.tensors.host_jobs import HostJobs
-from asgrad.engine.replay.tensors.jobs import JobComputer, JobSpec
+from asgrad.engine.replay.tensors.jobs import JobSpec
 from asgrad.engine.replay.tensors.server_optimizer import ServerOptimizer
 from asgrad.methods.parts.optimizers import Torch
-from asgrad.methods.parts.work import Work
 from asgrad.methods.parts.work.local_options import get_build
 from asgrad.methods.recipes.kernel_validation import ModelLayout
 from asgrad.methods.recipes.lane_validation import check_part_lanes
-from asgrad.problems.torch.optimizer_state import load_state, save_state
-from asgrad.problems.torch.reproducibility import reproducible_settings
-from asgrad.problems.torch.resident_model import ResidentModel
 
 
 @dataclass
