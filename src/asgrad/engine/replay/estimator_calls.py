@@ -67,7 +67,7 @@ class EstimatorJobs:
         self._gradient = partial(gradient, *packed)
         self._steps, self._sends_part = None, False
         if isinstance(estimator, Learner):
-            self._steps = LearnerSteps(estimator, problem, packed, gradient, take_steps)
+            self._steps = LearnerSteps(estimator, problem, packed, take_steps)
             self._sends_part = estimator.upload_share < 1
         n_floats, n_picks = problem.workspace(1)
         self._scratch, self._picks = np.empty(n_floats, packed.values.dtype), np.arange(n_picks)

@@ -7,16 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad.engine.replay.compiled_jobs import bind_job
 from asgrad.engine.replay.kernel_parameters import get_decayed_ranges
 from asgrad.engine.replay.underflow import store_moments
 from asgrad.kernels import is_builtin
 from asgrad.methods.parts.work import Learner
-from asgrad.methods.parts.work.base import (
-    add_up_gradients,
-    count_kept_blocks,
-    local_step_parameters,
-    n_local_blocks,
-)
+from asgrad.methods.parts.work.base import count_kept_blocks, local_step_parameters, n_local_blocks
 from asgrad.methods.parts.work.hook_arrays import Mistake
 from asgrad.methods.parts.work.learner_job import LearnerFunctions
 from asgrad.problems.base import Packed, Problem
@@ -44,20 +40,19 @@ class LearnerSteps:
     """Takes the local steps of a `learner` on `problem`, for one worker and stepsize at a time.
 
     `take_steps` keeps the state of the workers' optimizers itself. Without it, the steps are taken
-    on arrays with the kernel `gradient`, and that state has `n_kept` blocks of a worker's memory.
+    on arrays, and that state has `n_kept` blocks of a worker's memory.
     """
 
     def __init__(
-        self, learner: Learner, problem: Problem, packed: Packed, gradient: Callable,
-        take_steps: TakeSteps | None,
-    ):  # fmt: skip
+        self, learner: Learner, problem: Problem, packed: Packed, take_steps: TakeSteps | None
+    ):
         self._learner, self._n_workers, self._take_steps = learner, problem.n_workers, take_steps
         self.n_kept, self._holds_moments = 0, False
         self._checks_share = learner.upload_share < 1 and not is_builtin(type(learner))
         self._unpaid, self._checked_step = 0.0, -1
         if take_steps is None:
             self._rule = local_step_parameters(learner, problem.n_workers)
-            self._kernel, self.n_kept = (gradient, packed), count_kept_blocks(self._rule)
+            self._add_up, self.n_kept = bind_job(problem, packed), count_kept_blocks(self._rule)
             (n_floats, n_picks), dtype = problem.workspace(1), packed.values.dtype
             self._buffers = (
                 np.empty((n_local_blocks(learner, True), problem.dim, 1), dtype),
@@ -116,7 +111,7 @@ class LearnerSteps:
         if not self._holds_moments:
             self._buffers[0][2 : 2 + self.n_kept] = kept
             self._holds_moments = self.n_kept > 0
-        add_up_gradients(*self._kernel, y, job, self._rule, key, out, self._buffers)
+        self._add_up(y, job, self._rule, key, out, self._buffers)
 
     def end_job(self, kept: np.ndarray) -> None:
         """Store the state of the optimizer, which stays in the buffers between a job's calls."""
