@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from asgrad._base.defaults import get_marked, is_default
@@ -224,9 +225,15 @@ def _find_in_preset(recipe: Recipe, part: object) -> object | None:
     if recipe.named is None:
         return None
     with suppress(TypeError, AsgradError):  # a user's recipe may require arguments
-        parts = _list_parts(type(recipe.named)().recipe)
+        kind: Any = type(recipe.named)
+        parts = _list_builtin_parts(kind) if is_builtin(kind) else _list_parts(kind().recipe)
         return next((other for other in parts if type(other) is type(part)), None)
     return None
+
+
+@cache  # a comparison asks for every field of every setting that it tries
+def _list_builtin_parts(kind: Any) -> list[Any]:
+    return _list_parts(kind().recipe)
 
 
 def _list_parts(recipe: Recipe) -> list[Any]:
