@@ -108,3 +108,27 @@ def test_stored_paper_experiment_gets_the_links_of_today(experiment):
     new = MIGRATIONS[14][1](run)
     assert new["identity"]["times"] == parse_times("test", question["times"]).label
     assert (CORRECTIONS in new["asked"]) == (experiment is MixML)  # its graphs differ in degree
+
+
+@pytest.mark.parametrize(
+    ("recipe", "parameter", "n_runs", "is_marked"),
+    [  # the settings as 0.18.0 stores them
+        ("pure+local-steps:stepsize=0.8+delayed-nesterov", "local-steps.stepsize=0.8", 4, True),
+        ("pure+delayed-nesterov", "", 4, False),
+        ("pure+local-steps:stepsize=0.8+nesterov", "local-steps.stepsize=0.8", 4, False),
+        ("pure+local-steps:stepsize=0.8+nesterov", "local-steps.stepsize=0.8", 8, True),
+        ("pure+momentum:momentum=0.7", "momentum=0.7", 10, True),
+        ("pure+momentum:momentum=0.7", "momentum=0.7", None, False),
+    ],
+)
+def test_only_searches_with_changed_rules_are_marked(recipe, parameter, n_runs, is_marked):
+    run = {
+        "schema_version": 16,
+        "complete": True,
+        "asked": {"methods": ["pure"], "protocol": "raced-3"},
+        "identity": {"problems": {"": {}}, "times": "linear"},
+        "tuning": {"settings": [{"recipe": recipe, "parameter": parameter, "n_runs": n_runs}]},
+        "panels": [],
+    }
+    corrections = MIGRATIONS[16][1](run)["asked"].get(CORRECTIONS, [])
+    assert ["tuning_runs" in subject for subject in corrections] == [True] * is_marked
