@@ -242,6 +242,7 @@ def wide(device):
     return module, data, TorchProblem(module, cross_entropy, data, **options)
 
 
+@pytest.mark.filterwarnings("ignore:replay. the memory ran out, so this run starts again")
 @pytest.mark.usefixtures("no_figures")
 def test_comparison_resumes_after_the_device_was_full(wide, device, tmp_path):
     setting = {"stepsizes": [1e-6], "steps": 3, "evaluations": 1, "metric": "loss"}

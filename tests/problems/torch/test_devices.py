@@ -264,7 +264,7 @@ def problem_computes_where_its_module_is(state):
 def keeps_the_model_on_the_device(state, run):
     """Return True if `run`, whose argument is a number of steps, reads nothing per step."""
     counts = []
-    for steps in (2, 2, 4):
+    for steps in (4, 4, 6):  # the third gradient checks a graph
         before = state.n_values_read
         run(steps)
         counts.append(state.n_values_read - before)
@@ -349,7 +349,7 @@ def transfers_of_a_run_are_not_charged_to_each_gradient(state):
 
     data = torch.randn(4, 5000), LABELS[:4]
     options = {"n_workers": 1, "batch": 1, "device": "gpu", "torch_steps": True}
-    problem = TorchProblem(nn.Linear(5000, 3), loss, data, **options)
+    problem = TorchProblem(nn.Linear(5000, 3), loss, data, cuda_graphs=False, **options)
     with mock.patch.object(cost, "thread_clock", clock):
         assert 0.8 < cost._time_step(problem, np.ones(1), False, evaluates=False) < 1.5
 

@@ -21,9 +21,11 @@ BATCH_BYTES = 4 * 8  # the row numbers of a minibatch
 
 def main():
     from problems.torch import fake_device
+    from problems.torch.graph_runs import without_graphs
 
     fake_device.install()
-    state, problem = fake_device.STATE, recipes.make_pair("gpu")[1]
+    # The first uses of a graph read two norms; see `test_graphs_read_nothing_between_checks`.
+    state, problem = fake_device.STATE, without_graphs(recipes.make_pair("gpu")[1])
 
     def count(recipe, steps, evaluations=0):
         state.n_bytes_uploaded = state.n_values_read = state.n_waits = 0
