@@ -39,7 +39,6 @@ def main():
 
     count("pure+adam", 2, 1)  # fills the caches
     found = {str(recipe): count_steps(recipe) for recipe in [*recipes.ON_DEVICE, "pure+natural"]}
-    found["run"] = count("pure", 4).tolist()
     found["evaluation"] = (count("pure", 2, 2) - count("pure", 2, 1)).tolist()
     on_cpu = recipes.make_pair("cpu")[0]
     for recipe in "pure+clip+rand-k:0.5", "pure+s-mfac:window=3,damping=1", *recipes.ON_HOST[-3:]:
@@ -69,11 +68,6 @@ def test_step_uploads_only_row_numbers_and_reads_nothing(recipe, transfers):
 
 def test_part_without_a_rule_moves_only_its_vector(transfers):
     assert transfers["pure+natural"][:2] == [2 * (8 * 1363 + BATCH_BYTES), 2 * 1363]
-
-
-def test_run_uploads_one_model_and_reads_only_the_first_and_the_last(transfers):
-    n_bytes, n_values, _ = transfers["run"]
-    assert (n_bytes // 10_904, n_values // 1363) == (1, 2)
 
 
 def test_evaluation_reads_the_device_once(transfers):

@@ -23,7 +23,7 @@ _NORM_CHUNK = 1 << 18  # on a CPU, the rounding error of a norm grows with its l
 def _clip(parameters: np.ndarray, g: Tensor, *_: Any) -> None:
     threshold = parameters.item(0)
     if not g.is_cpu:  # dividing by the largest magnitude keeps the squares from overflowing
-        largest = torch.linalg.vector_norm(g, math.inf).clamp_(min=1.0)
+        largest = g.abs().max().clamp_(min=1.0)
         norm = torch.linalg.vector_norm(g / largest).mul_(largest)
         g.div_(norm.div_(threshold).clamp_(min=1.0))
         return

@@ -81,18 +81,13 @@ class DriftMonitor:
     def _measure(self, module: FlatModule, replica: ModuleReplica, is_random: bool) -> np.ndarray:
         """Return the gradient norm of every tensor, and the loss, at a fixed model and batch."""
         assert self.batch is not None
-        x: Any
-        if module.device.type == "cpu":
-            x = as_array(flat := module.start.to(replica.dtype))
-            x[x == 0] = 0.01  # zeros would hide earlier layers
-        else:  # copying a large model to the host and back would take as long as many gradients
-            x = flat = module.write_start(torch.empty_like(replica._vector))
-            x.masked_fill_(x == 0, 0.01)
+        x = as_array(module.start.to(replica.dtype))
+        x[x == 0] = 0.01  # zeros would hide earlier layers
         with seed_global_rngs(0) if is_random else nullcontext():
             loss = module.call_with_loss(replica.prepare(x), *self.batch, replica.dtype)[0]
             replica.differentiate(loss, x)  # the replica has its own copy of x
-        norms = [torch.linalg.vector_norm(part) for part in module.split(flat)]
-        return np.array([*torch.stack(norms).tolist(), loss.item()])
+        norms = [torch.linalg.vector_norm(part) for part in module.split(torch.from_numpy(x))]
+        return np.array([*map(float, norms), loss.item()])
 
 
 def _get_numbers(module: torch.nn.Module, loss: Any) -> dict[str, str]:

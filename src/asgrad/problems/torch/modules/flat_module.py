@@ -128,12 +128,9 @@ class FlatModule:
     @property
     def start(self) -> torch.Tensor:
         """A CPU copy of the initial trainable parameters, of shape (dim,)."""
-        # NumPy asks for huge pages. With PyTorch's allocator, page faults take most of the time.
-        return self.write_start(torch.from_numpy(aligned_zeros(self.dim, self.numpy_dtype)))
-
-    def write_start(self, flat: torch.Tensor) -> torch.Tensor:
-        """Write the initial trainable parameters to `flat`, of shape (dim,), and return it."""
         trained = (part for part in self.module.parameters() if part.requires_grad)
+        # NumPy asks for huge pages. With PyTorch's allocator, page faults take most of the time.
+        flat = torch.from_numpy(aligned_zeros(self.dim, self.numpy_dtype))
         for view, part in zip(self.split(flat), trained, strict=True):
             view.copy_(part.detach())
         return flat

@@ -111,15 +111,8 @@ class ModuleReplica:
             if buffer is not None and not _ignores_buffers(part)
         ]
 
-    def load_parameters(self, x: np.ndarray | torch.Tensor) -> torch.Tensor:
-        """Set the parameters to `x` and return their flat vector, valid until the next call.
-
-        Here and in `differentiate`, the vector may be a tensor unless the device is the CPU.
-        """
-        if isinstance(x, torch.Tensor):
-            self._vector.copy_(x)
-            self._update_relocated()
-            return self._vector
+    def load_parameters(self, x: np.ndarray) -> torch.Tensor:
+        """Set the parameters to `x` and return their flat vector, valid until the next call."""
         if self._shared:
             is_shared = x.flags.c_contiguous and _get_address(x) in self._shared
             self._bind_parameters(_get_address(x if is_shared else self._host))
@@ -128,7 +121,8 @@ class ModuleReplica:
                 return torch.from_numpy(x)
         self._host[:] = x
         if self._vector is not self._cpu_vector:
-            return self.load_parameters(self._cpu_vector)
+            self._vector.copy_(self._cpu_vector)
+            self._update_relocated()
         return self._vector
 
     def _update_relocated(self) -> None:
@@ -157,7 +151,7 @@ class ModuleReplica:
         self._current_address = address
         self._data_pointers = [part.data_ptr() for part in self._parameters]
 
-    def prepare(self, x: np.ndarray | torch.Tensor) -> torch.nn.Module:
+    def prepare(self, x: np.ndarray) -> torch.nn.Module:
         """Return the module with parameters `x`, its initial buffers and no gradients."""
         self.load_parameters(x)
         self._reset_gradients()
@@ -211,9 +205,8 @@ class ModuleReplica:
         return self.module
 
     def differentiate(
-        self, loss: torch.Tensor, out: np.ndarray | torch.Tensor,
-        needed: tuple[int, int] | None = None,
-    ) -> None:  # fmt: skip
+        self, loss: torch.Tensor, out: np.ndarray, needed: tuple[int, int] | None = None
+    ) -> None:
         """Write the gradient of `loss` into `out`, of shape (dim,).
 
         With `needed` = (start, end), tensors outside that coordinate range get a zero gradient.
@@ -222,23 +215,22 @@ class ModuleReplica:
         layer.
         """
         self._check_parameters()
-        inputs = self._select_parameters(*needed) if needed and needed != (0, len(out)) else ()
+        inputs = self._select_parameters(*needed) if needed and needed != (0, out.size) else ()
         one = self._one if not loss.shape and loss.dtype == self.dtype else torch.ones_like(loss)
         if self._gradient is not None:
             self._bind_gradients(self._gradient_views)
             backward(loss, one, inputs)
             out[:] = self._gradient
             return
-        target = out if isinstance(out, torch.Tensor) else torch.from_numpy(out)
-        in_place = target.device == self._vector.device and target.is_contiguous()
-        gradient = target if in_place else torch.empty_like(self._vector)
+        in_place = self._vector is self._cpu_vector and out.flags.c_contiguous
+        gradient = torch.from_numpy(out) if in_place else torch.empty_like(self._vector)
         try:
             self._bind_gradients(self._split(gradient))
             backward(loss, one, inputs)
         finally:
             self._reset_gradients()
         if not in_place:
-            target.copy_(gradient)
+            torch.from_numpy(out).copy_(gradient)
 
     def find_unused(self, loss: torch.Tensor) -> set[int]:
         """Return the indices of the parameters whose `grad` stays None in `loss.backward()`."""
