@@ -4,4 +4,4 @@ It is not read from the installed metadata, which an editable install keeps when
 Stored runs would then name the wrong release.
 """
 
-VERSION = "0.19.0"
+VERSION = "0.20.0"
