@@ -27,6 +27,7 @@ RELEASES = {
     "a0d78a18": "0.16.0",
     "dc1952b2": "0.17.0",
     "dd9dcb6d": "0.18.0",
+    "8ad59509": "0.19.0",
 }
 """The commit and the name of each release that has samples, oldest first."""
 
