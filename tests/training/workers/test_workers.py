@@ -514,11 +514,12 @@ def test_worker_is_dropped_after_repeated_failures(kind):
     run, counts = train(problem, ag.methods.Pure(), kind(restarts=1), until=others_continued)
     assert (run.status, run.missing_workers) == (StopReason.INTERRUPTED, [2])
     assert counts[JobStatus.LOST] == 2
-    stuck, counts = train(problem, ag.methods.Sync(), kind(restarts=2), steps=40)
-    assert (stuck.status, stuck.missing_workers) == (StopReason.TOO_FEW_WORKERS, [2])
-    assert sum("out of memory" in failure for failure in stuck.failures) == 3
-    stuck, _ = train(problem, ag.methods.Sync(), kind(restarts=0), steps=40)
-    assert stuck.status == StopReason.TOO_FEW_WORKERS
+    status = StopReason.TOO_FEW_WORKERS if kind().is_virtual else StopReason.STEPS
+    run, counts = train(problem, ag.methods.Sync(), kind(restarts=2), steps=40)
+    assert (run.status, run.missing_workers) == (status, [2])
+    assert sum("out of memory" in failure for failure in run.failures) == 3
+    run, _ = train(problem, ag.methods.Sync(), kind(restarts=0), steps=40)
+    assert run.status == status
 
 
 def test_hung_worker_is_replaced(real):
@@ -532,8 +533,8 @@ def test_hung_worker_is_replaced(real):
 def test_hung_threads_count_permanently():
     problem, limits = Faulty({(0, 1): "hang", (0, 4): "hang"}), {"first_deadline": 1.0}
     run, _ = train(problem, ag.methods.Sync(), ag.Threads(restarts=1, **limits), steps=20)
-    assert run.status == StopReason.TOO_FEW_WORKERS
-    assert run.trace.n_steps == 3
+    assert (run.status, run.missing_workers) == (StopReason.STEPS, [0])
+    assert np.count_nonzero(run.trace.jobs.delivered & (run.trace.jobs.worker == 0)) == 3
 
 
 def test_first_deadline_applies_to_early_jobs(real):
@@ -871,14 +872,13 @@ def test_stalled_run_waits_for_departed_worker(fake):
         Faulty(), ag.methods.Sync(), ag.Ray(wait_timeout=0.3), steps=30, on_open=sessions.append,
         on_step=lambda step, now: step == 10 and sessions[-1].leave(1),
     )  # fmt: skip
-    assert run.status == StopReason.TOO_FEW_WORKERS
-    assert 10 < run.trace.n_steps < 30
+    assert (run.status, run.missing_workers) == (StopReason.STEPS, [1])
 
 
 def test_wait_for_capacity_is_bounded(fake):
     fake.capacity = 2
     run, _ = train(Faulty(), ag.methods.Sync(), ag.Ray(wait_timeout=0.5), steps=20)
-    assert run.status == StopReason.TOO_FEW_WORKERS
+    assert (run.status, len(run.missing_workers)) == (StopReason.STEPS, 1)
 
 
 def test_unused_model_versions_are_freed(fake):

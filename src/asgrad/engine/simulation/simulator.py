@@ -118,10 +118,12 @@ class Simulator:
             if is_sending or (self.storage.state.workers["running"] >= 0).any():
                 raise endless_run_error(self.times, float(self.clock[events.NOW]))
             if count("n_offline"):
+                is_sync = self.name.lower().partition(":")[0] == "sync"
+                hint = ", or a lower min_workers in the recipe" if is_sync else ""
                 raise AsgradError(
                     f"{self.times.label}: at least one worker with a job must stay online or "
                     "rejoin, but all were permanently offline after "
-                    f"{self.clock[events.NOW]:g} s; set an earlier limit."
+                    f"{self.clock[events.NOW]:g} s; set an earlier limit{hint}."
                 )
             raise AsgradError(
                 f"{self.name}: every worker is idle after {count('steps')} "
