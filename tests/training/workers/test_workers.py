@@ -766,7 +766,7 @@ def test_actor_always_hung_at_start_is_dropped(hanging):
     options = {"start_deadline": 0.5, "restarts": 1}
     workers = ag.Ray(wait_timeout=0.3, **options)
     run, _ = train(HangsAtStart(), ag.methods.Sync(), workers, steps=20, until_time=60.0)
-    assert run.status == StopReason.TOO_FEW_WORKERS
+    assert (run.status, run.missing_workers) == (StopReason.STEPS, [1])
     assert len(hanging.actors) == 4
     all_hang = HangsAtStart()
     all_hang.n_workers = 2
