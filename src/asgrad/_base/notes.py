@@ -21,6 +21,15 @@ class Note(str):
         return note
 
 
+class TuningNote(Note):
+    """A note on what tuning did or might still gain, which a LaTeX table leaves out."""
+
+
+def about_tuning(note: str) -> TuningNote:
+    """Return `note`, marked as one on tuning."""
+    return TuningNote(note, get_finding(note))
+
+
 def with_advice(finding: str, advice: str, separator: str = ". ") -> Note:
     """Return the note of a `finding` and its `advice`, both given without a final period."""
     return Note(f"{finding}{separator}{advice}.", f"{finding}.")

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from asgrad._base.notes import Note, get_finding, rename_recipes, with_advice
+from asgrad._base.notes import Note, about_tuning, get_finding, rename_recipes, with_advice
 from asgrad._display.file_names import hide_folders
 from asgrad.experiments.comparison.findings.outcomes import Outcome
 from asgrad.experiments.comparison.findings.setup_record import AVERAGING
@@ -27,7 +27,7 @@ def describe_caveats(
 ) -> list[str]:
     """Return the caveats of a ranking of `outcomes`, best first; some may be empty."""
     caveats = [
-        describe_untuned(outcomes, name, with_switches=verbose),
+        about_tuning(describe_untuned(outcomes, name, with_switches=verbose)),
         _describe_scored_model(outcomes, name),
         *_list_warnings(outcomes, name),
     ]

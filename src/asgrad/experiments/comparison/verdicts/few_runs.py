@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._base.notes import with_advice
+from asgrad._base.notes import about_tuning, with_advice
 from asgrad._display.formatting import format_significant
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.experiments.comparison.findings.outcomes import Outcome
@@ -88,7 +88,8 @@ def describe_runs(
     counts = [f"{o.n_tuning_runs} for {name(o.method)}" for o in outcomes]
     is_equal = all(o.n_tuning_runs == first.n_tuning_runs for o in outcomes)
     tuning = first.n_tuning_runs if is_equal else ", ".join(sorted(counts))
-    notes = [f"Tuning runs per method: {tuning}. Reported runs per method: {first.n_seeds}."]
+    runs = f"Tuning runs per method: {tuning}. Reported runs per method: {first.n_seeds}."
+    notes: list[str] = [about_tuning(runs)]
     if failed := [name(o.method) for o in outcomes if o.has_failed_tuning]:
         finding = f"Tuning failed for {', '.join(failed)}: it found no setting that learns"
         advice = f"Pass rates of another magnitude as extra_stepsizes, or {MORE_RUNS}"
@@ -107,7 +108,7 @@ def describe_runs(
             texts.append("any amount" + f" for {', '.join(others)}" * bool(bounded))
         sizes = ", ".join(texts)
         advice = f"To narrow that, {MORE_RUNS}, or tune less, as with tune_momentum=False"
-        notes.append(with_advice(f"Further tuning might gain {sizes}", advice))
+        notes.append(about_tuning(with_advice(f"Further tuning might gain {sizes}", advice)))
     return notes
 
 

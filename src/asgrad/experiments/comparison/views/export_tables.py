@@ -23,7 +23,6 @@ from asgrad.experiments.comparison.views.labels import (
     allowance_notes,
     describe_work,
     has_speedups,
-    is_bold,
     median_text,
     reached_text,
     speedup_note,
@@ -82,7 +81,7 @@ def _tabulate_methods(selection: MethodSelection) -> TextTable:
         failures = describe_failures(ranking, selection.summaries(outcomes), selection.name)
         verdicts[heading] = selection.verdict(outcomes[0]) + failures
         for outcome in outcomes:
-            if is_bold(ranking, outcome.method):
+            if selection.is_bold(ranking, outcome.method):
                 bold.add((len(rows), ranked))
             rows.append([get_cell(outcome) for get_cell in columns.values()])
     legend = [speedup_note(r, selection.name) for r in rankings if has_speedups(r)][:1]
@@ -158,7 +157,8 @@ def _tabulate_scenarios(selection: MethodSelection) -> TextTable:
         (i, j)
         for j, ranking in enumerate(rankings, 1)
         for i, method in enumerate(selection.labels)
-        if method in ranking.outcomes and is_bold(ranking, ranking._resolve(method).method)
+        if method in ranking.outcomes
+        and selection.is_bold(ranking, ranking._resolve(method).method)
     }
     caption = [make_caption(selection, [selection.metric]), *[BOLD_NOTE] * bool(bold)]
     gaps = make_rows(
