@@ -477,6 +477,11 @@ ROWS: dict[str, Row] = {
 }
 
 NAMED: dict[str, dict[str, str]] = {
+    "alone": {"": "minibatch:batch=1+accumulation:n=1,mean=true+adam"},
+    "async-diloco": {
+        "3": "local-sgd:3,least=1+local-steps:pseudo_gradient=true,optimizer=adam+delayed-nesterov",
+    },
+    "ddp": {"3/1/2/5": "sync+accumulation:n=3/1/2/5,mean=true+adam"},
     "dc-asgd": {
         "": "pure+delay-compensation:0.04",
         "strength=0.5,decay=0.9": "pure+delay-compensation:strength=0.5,decay=0.9",
@@ -529,6 +534,7 @@ NAMED: dict[str, dict[str, str]] = {
 """Predefined recipes: maps each name and setting to the equivalent explicit recipe."""
 
 ESTIMATORS = {
+    "clip-mean": "sync+accumulation:n=2+clip-mean:threshold=0.5",
     "dasha": "dasha+rand-k:k=3",
     "mu2": "mu2",
     "mvr": "rennala:batch=3,stop_stale=true+mvr:p=0.3",

@@ -97,7 +97,9 @@ class Component(metaclass=ComponentType):
 
 
 def _record_passed(component: Any, names: Iterable[str]) -> None:
-    vars(component)[PASSED] = tuple(name for name in names if is_own_field(type(component), name))
+    """Record the arguments for a user's own fields, and for `optimizer`, which has no mark."""
+    cls = type(component)
+    vars(component)[PASSED] = tuple(n for n in names if n == "optimizer" or is_own_field(cls, n))
 
 
 def _check_class_values(component: Any, defaults: dict[str, Any]) -> None:

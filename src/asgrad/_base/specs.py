@@ -74,6 +74,7 @@ def is_given(component: object, name: str) -> bool:
     if field is None or is_default(value := get_marked(component, name)):
         return False
     is_passed = value is not None and name in getattr(component, PASSED, ())
+    is_passed = is_passed and is_own_field(type(component), name)
     return is_passed or is_default(field.default) or differs(value, field_default(field))
 
 

@@ -235,7 +235,7 @@ def _pack_options(parts: Parts, noise: float) -> np.ndarray:
         [
             noise**2,
             eta,
-            eta if work and work.pseudo_gradient else 1.0,
+            work._result_scale if work else 1.0,
             work.proximal if work else 0.0,
             getattr(optimizer, "momentum", 0.0),
             isinstance(optimizer, Nesterov),

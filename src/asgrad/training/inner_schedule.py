@@ -11,7 +11,11 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
 from asgrad.methods import LocalSGD, TimedRounds
 from asgrad.methods.recipes import Recipe
-from asgrad.methods.recipes.inner_length import with_gradient_budget, with_inner_length
+from asgrad.methods.recipes.inner_length import (
+    has_given_length,
+    with_gradient_budget,
+    with_inner_length,
+)
 from asgrad.problems.base import Problem
 from asgrad.times import AnyTimes, Fixed
 from asgrad.training.workers.virtual import Virtual
@@ -22,6 +26,8 @@ def fit_inner_schedule(
 ) -> Recipe:
     """Return `recipe` with a schedule that spans the local steps of a simulation of the run."""
     times: AnyTimes = Fixed()
+    if has_given_length(recipe):
+        return with_gradient_budget(recipe, 0, problem.n_workers)
     if isinstance(workers, Virtual):
         times = workers.times
     elif limits["gradients"]:

@@ -41,8 +41,9 @@ from asgrad.kernels import is_builtin
 from asgrad.methods import TimedRounds
 from asgrad.methods.parts.encoders import PrivateMomentum
 from asgrad.methods.parts.optimizers import DelayedNesterov
-from asgrad.methods.recipes import Recipe
+from asgrad.methods.recipes import Alone, Recipe
 from asgrad.methods.recipes.learner_rules import never_waits
+from asgrad.methods.recipes.round_length import STEPS, find_steps
 from asgrad.methods.recipes.settings import read_recipe
 from asgrad.problems.derived_settings import read_features, read_initial_model
 from asgrad.problems.fingerprint import hash_arrays
@@ -101,8 +102,10 @@ def record_recipe(
     stepsize = "diverged" if runs.best is None else float(runs.results[0].stepsizes[runs.best])
     space = plan.get_parameters(scenario, given)
     adds_momentum = space.adds_momentum and runs.best is not None
-    tuned = [span.parameter for span in space.ranges if adds_momentum or chosen is not given]
+    tuned = space.names if adds_momentum or chosen is not given else []
     parts = read_recipe(given, chosen, tuned, plan.n_workers, runs.traces)
+    if space.round_length and tuned:
+        _retitle_steps(parts, given)
     if adds_momentum and (space.has_forms or takes_plain_steps(given, plan.n_workers)):
         _record_momentum(parts, given, chosen, tuned[-1], has_forms=space.has_forms)
     counts = {
@@ -117,12 +120,27 @@ def record_recipe(
     components = [
         Component("run", "", {"stepsize": Setting(stepsize, GIVEN if is_fixed else TUNED)}),
         *parts,
-        *_read_message_sizes(plan.times[scenario], plan.sized_times(scenario, chosen)),
+        *_read_own_times(plan, scenario, chosen),
         _make_unmarked("median per run", medians),
     ]
     if any(trace.header.own_models for trace in runs.traces):
         components.append(MEAN_MODEL)
     return Subject(scenario, RECIPE, given.label, components)
+
+
+def _retitle_steps(parts: list[Component], given: Recipe) -> None:
+    """Give the derived steps in `parts` the title that they have in all recipes."""
+    owner, name = find_steps(given)
+    settings = next(part for part in parts if part.name == label_name(owner)).settings
+    settings[name] = settings[name]._replace(title=STEPS)
+
+
+def _read_own_times(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> list[Component]:
+    """Return what the times of `recipe` have besides those of its scenario."""
+    sized = plan.sized_times(scenario, recipe)
+    if isinstance(recipe.named, Alone):
+        return [_read_part("times of the fastest worker", sized)]
+    return _read_message_sizes(plan.times[scenario], sized)
 
 
 def _record_momentum(

@@ -33,15 +33,22 @@ from asgrad.methods.parts.stepsizes import (
     Polynomial,
 )
 from asgrad.methods.parts.work import (
+    Accumulation,
     Aggregator,
     Dasha,
     Estimator,
     Learner,
+    LocalAdam,
     LocalEstimator,
     LocalSteps,
     Scaffold,
 )
-from asgrad.methods.parts.work.local_options import get_build, has_epochs, keeps_moments
+from asgrad.methods.parts.work.local_options import (
+    LocalOptions,
+    get_build,
+    has_epochs,
+    keeps_moments,
+)
 from asgrad.methods.recipes.base import PART_KINDS, Parts, Recipe
 from asgrad.methods.recipes.federated import FedProx
 from asgrad.methods.recipes.round_weights import weighs_state
@@ -56,6 +63,7 @@ _FOR_STALE_GRADIENTS = DelayCompensation, Fleet, Hinge, Koloskova, MindTheStep, 
 def list_ignored_options(recipe: Recipe) -> list[str]:
     """Return one sentence for each option or part that `recipe` overrides or has no use for."""
     ignored = [pair for pair in _find_replaced(recipe) if pair[1] != _ONE_STEP]
+    ignored += _find_replaced_work(recipe)
     ignored += [*_find_options(recipe, _explain_ignored), *_find_unused_in_gossip(recipe)]
     if is_builtin(type(recipe.estimator)):
         ignored += _find_bypassed(recipe)
@@ -166,6 +174,8 @@ def _find_replaced(recipe: Recipe) -> Iterator[tuple[str, str]]:
         is_essential = isinstance(named, FedProx) and name == "mu"
         value = getattr(named, name)  # a label states these two even if they were omitted
         is_stated = name in ("rule", "decay") and value == getattr(type(named)(), name)
+        if name == "schedule":  # see `inner_length`
+            continue
         if is_stated or not (is_given(named, name) or is_essential):
             continue
         targets = _find_targets(named, name)
@@ -178,6 +188,32 @@ def _find_replaced(recipe: Recipe) -> Iterator[tuple[str, str]]:
         else:
             reason = "no part uses it" if targets else _ONE_STEP
         yield _format_option(named, name), reason
+
+
+def _find_replaced_work(recipe: Recipe) -> Iterator[tuple[str, str]]:
+    """Yield the work that defines a predefined recipe, if a part of another kind replaces it."""
+    named, added = recipe.named, recipe.work
+    if named is None or not is_builtin(type(named)) or added is None:
+        return
+    own = named.build().work
+    if isinstance(own, Learner):
+        what, is_kept = "the learner", isinstance(added, type(own))
+    elif keeps_moments(own):  # `Clients` can choose another optimizer
+        what = "the local AdamW steps"
+        is_kept = isinstance(added, LocalSteps) and added.pseudo_gradient
+    elif isinstance(own, LocalSteps):
+        what = "the local steps"
+        is_kept = not is_builtin(type(added)) or isinstance(added, LocalOptions | LocalAdam)
+    elif isinstance(own, Accumulation):
+        what, is_kept = "the mean gradient", isinstance(added, Accumulation) and added.mean
+    else:
+        return
+    if not is_kept:
+        reason = f"+{label_name(added)} replaces that part"
+        if isinstance(added, Accumulation | LocalSteps) and is_builtin(type(added)):
+            option = "accumulate" if isinstance(added, Accumulation) else "steps"
+            reason += f", unlike ag.Clients({option}={format_value(added.n)})"
+        yield f"{what} of {label_name(named)}", reason
 
 
 def _find_replaced_rule(recipe: Recipe) -> Iterator[tuple[str, str]]:

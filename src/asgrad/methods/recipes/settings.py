@@ -47,8 +47,8 @@ from asgrad.trace import Trace
 
 _NEUTRAL = ("wait", "slack", "stepsize_decay", "epsilon", "adam_decay")
 """Built-in fields whose nonzero default leaves a method as it is."""
-_NEUTRAL_SWITCHES = ("pseudo_gradient", "distinct")
-"""The first sets only the unit of the stepsize, and the second matters only in outages."""
+_NEUTRAL_SWITCHES = ("pseudo_gradient", "mean", "distinct")
+"""The first two set only the unit of the stepsize, and the last matters only in outages."""
 _VARIANTS = {"nesterov": PrivateMomentum, "per_tensor": TopK}
 """Switches that leave these parts as published. Other classes may use the same names."""
 
@@ -100,10 +100,12 @@ def list_titled(components: Iterable[Component], source: str) -> list[str]:
     return list(dict.fromkeys(texts))
 
 
-def list_untuned_parameters(recipe: Recipe, n_workers: int) -> list[str]:
-    """Return "name=value" for the defaults that shape `recipe` under the default protocol."""
+def list_untuned_parameters(
+    recipe: Recipe, n_workers: int, derived: Collection[str] = ()
+) -> list[str]:
+    """Return "name=value" for the defaults that shape `recipe`, except the `derived` ones."""
     tuned = [span.parameter for span in list_tuning_ranges(recipe, n_workers, 1.0)]
-    return list_titled(read_recipe(recipe, recipe, tuned, n_workers), DEFAULT)
+    return list_titled(read_recipe(recipe, recipe, [*tuned, *derived], n_workers), DEFAULT)
 
 
 def _read_part(
@@ -128,11 +130,18 @@ def _read_part(
             continue
         elif not (is_known and explain_no_effect(recipe, original, name)):
             is_free = has_effect(recipe, original, name) and not _is_forced(recipe, original, name)
+            is_free &= _can_be_set(recipe, original, title)
             is_named = is_free and _is_main(original, name, value, n_workers)
             settings[name] = Setting(value, source, title if is_named else "")
     if isinstance(part, AnyMethod) and not resolved and (text := part.defaults(n_workers)):
         settings["derived"] = Setting(f"({text})", DEFAULT)
     return settings
+
+
+def _can_be_set(recipe: Recipe, part: object, title: str) -> bool:
+    """Return False for a field of the method that its predefined recipe does not offer."""
+    is_of_preset = part is recipe.method and recipe.named is not None
+    return not is_of_preset or title.rpartition(".")[2] in get_parameter_names(recipe.named)
 
 
 def _ignores_steps(part: Any, n_workers: int) -> bool:

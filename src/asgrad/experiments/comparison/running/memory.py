@@ -94,7 +94,7 @@ def simulate_pilot(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> Trace
     """Return the first jobs of a run of `recipe`."""
     limit = max(_PILOT_JOBS, 10 * plan.n_workers)
     return simulate(
-        plan.bind(scenario, recipe, plan.seeds[0]),
+        plan.bind(scenario, plan.with_derived_steps(scenario, recipe), plan.seeds[0]),
         plan.sized_times(scenario, recipe),
         n_workers=plan.n_workers,
         **plan.horizon.limits_within(jobs=limit),

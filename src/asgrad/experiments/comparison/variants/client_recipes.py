@@ -9,6 +9,7 @@ from asgrad.methods.parts.optimizers import DelayedNesterov
 from asgrad.methods.parts.schedules.run_limits import with_default_length
 from asgrad.methods.recipes import Recipe
 from asgrad.methods.recipes.clients import Clients, apply_clients, with_method_work
+from asgrad.methods.recipes.round_length import with_valid_default
 from asgrad.problems import Problem
 
 
@@ -53,6 +54,13 @@ def with_default_period(recipe: Recipe, n_workers: int) -> Recipe:
         every = int(1 / optimizer.share)
     fitted = replace(as_ordinary(recipe), optimizer=replace(optimizer, every=DefaultInt(every)))
     return _preserve_label(recipe, fitted)
+
+
+def with_fragment_steps(recipe: Recipe) -> Recipe:
+    """Return `recipe` with omitted steps that suit its fragments, and an unchanged label."""
+    ordinary = as_ordinary(recipe)
+    fitted = with_valid_default(ordinary)
+    return recipe if fitted is ordinary else _preserve_label(recipe, fitted)
 
 
 def _preserve_label(recipe: Recipe, completed: Recipe) -> Recipe:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from asgrad._base.component import replace_keeping
 from asgrad._base.named_function import NamedFunction, find_functions
-from asgrad._base.specs import ADDRESS
+from asgrad._base.specs import ADDRESS, format_value
 from asgrad.errors import AsgradError, check_type
 from asgrad.experiments.comparison.variants.client_recipes import ClientRecipe, as_given, get_title
 from asgrad.methods import Sync
 from asgrad.methods.recipes import Recipe
+from asgrad.methods.recipes.round_length import find_steps, has_derived_length, has_omitted_steps
 from asgrad.methods.recipes.tuning_ranges import spell_out
 
 NAMES = "names"
@@ -36,6 +38,21 @@ def name_recipes(caller: str, names: Sequence[str], recipes: Sequence[Recipe]) -
 def with_name(recipe: Recipe, name: str) -> Recipe:
     """Return an ordinary `recipe` with the label `name`."""
     return ClientRecipe(**vars(recipe), given=recipe, title=name)
+
+
+def with_stated_steps(recipe: Recipe) -> Recipe:
+    """Return `recipe` with a label that tells given steps from omitted ones, which are derived.
+
+    An ordinary label leaves out a given value that equals the default.
+    """
+    if get_title(recipe) or not has_derived_length(recipe):
+        return recipe
+    part, field = find_steps(recipe)
+    if has_omitted_steps(recipe) or (text := spell_out(recipe)) == recipe.label:
+        return recipe
+    stated = rf"[:,](n|steps|local_steps|accumulate)={format_value(getattr(part, field))}\b"
+    is_omitted = re.search(stated, text) and not re.search(stated, recipe.label)
+    return with_name(recipe, text) if is_omitted else recipe
 
 
 def describe_names(recipes: Sequence[Recipe]) -> dict[str, str]:

@@ -11,7 +11,11 @@ from asgrad._display.styles import is_user_defined
 from asgrad.experiments.comparison.findings.earlier_setup import get_record
 from asgrad.experiments.comparison.findings.records import ComparisonLike
 from asgrad.experiments.comparison.measuring.selection import SUSTAINED, TIME_METRICS
-from asgrad.experiments.comparison.variants.momentum import MOMENTA, SERVER_ONLY_NOTE
+from asgrad.experiments.comparison.variants.momentum import (
+    MOMENTA,
+    OVERLAPPED_MOMENTUM,
+    SERVER_ONLY_NOTE,
+)
 from asgrad.experiments.comparison.views.header import (
     describe_budget,
     describe_clients,
@@ -69,6 +73,8 @@ def _describe_momentum(selection: MethodSelection, runs: Sequence[ComparisonLike
         where = "" if all(map(tunes_momentum, runs)) else "With tune_momentum, "
         values = ", ".join(map(str, MOMENTA))
         tuned = f"{where}Nesterov momentum ({values}) is tuned for methods with plain SGD steps."
+        if any(_never_waits(run) for run in runs):
+            tuned += f" Workers that never wait also try {OVERLAPPED_MOMENTUM}."
         are_limited = all(describe_forms(run) for run in runs if tunes_momentum(run))
         return [tuned, *[SERVER_ONLY_NOTE] * are_limited]
     # A user's class may have momentum under any name.
@@ -80,6 +86,12 @@ def _describe_momentum(selection: MethodSelection, runs: Sequence[ComparisonLike
     has_inner = any(part.values.get("optimizer", "sgd") != "sgd" for part in parts)
     subject = "The server's optimizer" if has_inner else "The optimizer"
     return [f"{subject}{whose} is SGD without momentum."]
+
+
+def _never_waits(run: ComparisonLike) -> bool:
+    """Return True if `run` has a learner whose workers train until their answer arrives."""
+    parts = (part for row in get_record(run).subjects for part in row.components)
+    return any(part.role == "work" and part.values.get("overlap", 0) is None for part in parts)
 
 
 def _describe_tuning(runs: Sequence[ComparisonLike]) -> str:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import numpy as np
 
 from asgrad._base.defaults import DefaultInt, HasDefaults, get_marked, track_defaults
+from asgrad.errors import check_flag
 from asgrad.methods.parts.work.base import Work
 from asgrad.methods.parts.work.local_steps import broadcast_steps, check_steps
 
@@ -18,8 +19,8 @@ from asgrad.methods.parts.work.local_steps import broadcast_steps, check_steps
 class Accumulation(Work, HasDefaults):
     """Gradient accumulation sums n minibatch gradients at the same model in each job.
 
-    This corresponds to calling `backward` n times before a step. The job delivers the sum, not the
-    mean, so divide the stepsize for an n times larger batch by n. If a `TorchProblem` has padding,
+    This corresponds to calling `backward` n times before a step. By default, the job delivers the
+    sum, so divide the stepsize for an n times larger batch by n. If a `TorchProblem` has padding,
     the minibatches count by their scored tokens, as in that batch.
 
     Examples
@@ -39,6 +40,9 @@ class Accumulation(Work, HasDefaults):
     ----------
     n : int >= 1, or a sequence with one value per worker
         Gradients per job; at most 32767.
+    mean : bool
+        Divide each sum by the workers' mean `n`. A synchronous step then uses the mean gradient of
+        all minibatches.
 
     References
     ----------
@@ -46,11 +50,13 @@ class Accumulation(Work, HasDefaults):
     """
 
     n: int | Sequence[int] = DefaultInt(4)
+    mean: bool = field(default=False, kw_only=True)
 
     name: ClassVar[str] = "accumulation"
     reference: ClassVar[str] = "textbook rule"
 
     def __post_init__(self) -> None:
+        check_flag("Accumulation", "mean", self.mean)
         object.__setattr__(self, "n", check_steps("Accumulation", "n", get_marked(self, "n")))
 
     def gradients(self, n_workers: int) -> np.ndarray:
@@ -61,3 +67,7 @@ class Accumulation(Work, HasDefaults):
     def local_stepsize(self) -> float:
         """Always 0, because all gradients are computed at the model that the job read."""
         return 0.0
+
+    @property
+    def _result_scale(self) -> float:
+        return 1 / float(np.mean(self.n)) if self.mean else 1.0

@@ -80,7 +80,13 @@ class Work(Component):
     @property
     def sums_gradients(self) -> bool:
         """Whether a job delivers the plain sum of its gradients, as the theorems assume."""
-        return not (has_local_optimizer(self) or self.pseudo_gradient or self.proximal)
+        is_scaled = self.pseudo_gradient or self._result_scale != 1
+        return not (has_local_optimizer(self) or is_scaled or self.proximal)
+
+    @property
+    def _result_scale(self) -> float:
+        """The factor by which a job multiplies the sum of its gradients."""
+        return self.local_stepsize if self.pseudo_gradient else 1.0
 
 
 def has_local_optimizer(work: Work | None) -> bool:
@@ -96,8 +102,7 @@ def local_step_parameters(work: Work | None, n_workers: int) -> np.ndarray:
     """
     if work is None or work.sums_gradients:
         return np.array([work.local_stepsize if work else 0.0], np.float64)
-    scale = work.local_stepsize if work.pseudo_gradient else 1.0
-    rule = [work.local_stepsize, scale, work.proximal]
+    rule = [work.local_stepsize, work._result_scale, work.proximal]
     if has_local_optimizer(work):
         accumulate, clip, schedule = get_inner_options(work)
         rule += [*get_local_options(work), *(work.adam or (0.0,) * 4), keeps_moments(work)]

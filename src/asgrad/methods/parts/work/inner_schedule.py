@@ -6,8 +6,9 @@ from functools import lru_cache
 from typing import Any
 
 from asgrad._base.catalog import catalogue, exporting_package
+from asgrad._base.component import replace_keeping
 from asgrad._base.spec_parser import build
-from asgrad._base.specs import label
+from asgrad._base.specs import is_given, label
 from asgrad.errors import AsgradError, short_repr
 from asgrad.kernels import is_builtin
 from asgrad.methods.parts.schedules import Cosine, Schedule
@@ -25,6 +26,12 @@ def check_schedule(caller: str, name: str, spec: object) -> str:
     if (unit := vars(schedule)["by"]) not in (None, "steps"):
         raise AsgradError(f"{caller}: the schedule counts local steps; remove by={unit}.")
     return label(schedule, given=True)
+
+
+def scale_durations(schedule: Any, factor: int) -> Any:
+    """Return `schedule` with its given length and warm-up multiplied by `factor`."""
+    names = (name for name in ("length", "warm_up") if is_given(schedule, name))
+    return replace_keeping(schedule, **{name: getattr(schedule, name) * factor for name in names})
 
 
 @lru_cache

@@ -1,0 +1,70 @@
+"""The pilot simulation that measures the workers' speeds and the time of an exchange."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+import numpy as np
+
+from asgrad.engine.simulation import simulate
+from asgrad.experiments.comparison.measuring.horizon import Horizon
+from asgrad.methods import Sync
+from asgrad.methods.parts.work import Accumulation
+from asgrad.methods.recipes.round_length import Pace
+from asgrad.times import AnyTimes, Availability, parse_times
+from asgrad.trace import Trace
+
+_SPEED_ROUNDS, _EXCHANGE_ROUNDS = 1000, 100
+_MAX_JOBS = 100_000  # of one pilot, unless that leaves fewer than `_MIN_ROUNDS`
+_MIN_ROUNDS = 3
+_MAX_STEPS = 1000  # of one job
+_SAME_SPEED = 1.1  # the ratio up to which a worker counts as one of the fastest
+_STANDARD_ERRORS = 3
+_MIN_SECONDS = 1e-12  # a worker may take no time
+
+
+def measure_pace(times: AnyTimes, n_workers: int, horizon: Horizon, seed: int) -> Pace:
+    """Return the pace of workers with these `times`, whose messages have their sizes.
+
+    Outages are left out, because they say nothing about the speed of a worker that is online.
+    """
+    online = (part for part in times.components if getattr(part, "about", "") != Availability.about)
+    times = parse_times("compare", tuple(online))
+    trace = _simulate_rounds(times, np.ones(n_workers, int), _SPEED_ROUNDS, horizon, seed)
+    seconds = _average_times(_tabulate_busy_times(trace))
+    # All workers now finish together, so that no slow one hides the link of a fast one.
+    steps = np.clip(np.round(seconds.max() / seconds), 1, _MAX_STEPS).astype(int)
+    trace = _simulate_rounds(times, steps, _EXCHANGE_ROUNDS, horizon, seed)
+    waits = np.diff(trace.step_times, prepend=0) - _tabulate_busy_times(trace).max(axis=1)
+    exchange = round(max(float(np.median(waits)), 0.0) / seconds.min(), 6) * seconds.min()
+    return Pace(seconds, exchange)
+
+
+def _simulate_rounds(
+    times: AnyTimes, steps: np.ndarray, n_rounds: int, horizon: Horizon, seed: int
+) -> Trace:
+    """Return synchronous rounds within the time of a run, or else one round."""
+    recipe, n_workers = (Sync(), Accumulation(tuple(steps.tolist()))), steps.size
+    n_rounds = min(n_rounds, max(_MAX_JOBS // n_workers, _MIN_ROUNDS))
+    run = partial(simulate, recipe, times, n_workers=n_workers, seed=seed, force=True)
+    trace = run(**horizon.limits_within(steps=n_rounds))
+    return trace if trace.n_steps else run(steps=1)
+
+
+def _tabulate_busy_times(trace: Trace) -> np.ndarray:
+    """Return the seconds that each worker computed in each round, of shape (n_steps, n_workers)."""
+    jobs, used = trace.jobs, trace.contributions.job
+    busy = np.fmin(jobs.finish_time, jobs.arrival_time) - np.fmax(jobs.start_time, jobs.assign_time)
+    table = np.zeros((trace.n_steps, trace.n_workers))
+    table[trace.contributions.first_step, jobs.worker[used]] = busy[used]
+    return table
+
+
+def _average_times(table: np.ndarray) -> np.ndarray:
+    """Return each worker's mean time. Those that noise cannot tell from the fastest share one."""
+    seconds = np.maximum(table.mean(axis=0), _MIN_SECONDS)
+    noise = _STANDARD_ERRORS * table.std(axis=0) / math.sqrt(len(table))
+    is_fast = seconds - noise <= _SAME_SPEED * (seconds + noise).min()
+    fastest = seconds[is_fast].mean()
+    return np.where(is_fast, fastest, np.maximum(seconds, fastest))
