@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad.engine.replay.tensors.saved_state import SettlingJobs
+from asgrad.engine.replay.tensors.job_queue import Jobs
 from problems.torch import graph_runs as runs
 from support.killed_study import compare
 from support.short_jobs import assert_same_bits, run_in_short_jobs
@@ -22,9 +22,9 @@ def adamw(module, lr):
 
 
 def test_no_early_job_is_in_a_checkpoint(device, tmp_path, monkeypatch):
-    settle, were_settled = SettlingJobs.settle, []
+    settle, were_settled = Jobs.settle, []
     monkeypatch.setattr(
-        SettlingJobs, "settle", lambda jobs: were_settled.append(settle(jobs)) or were_settled[-1]
+        Jobs, "settle", lambda jobs: were_settled.append(settle(jobs)) or were_settled[-1]
     )
     method = "pure", ag.Clients(optimizer=adamw, steps=3, stepsize=0.01)
     problem = runs.build(runs.Net(runs.drop), device, n_workers=4, batch=8)

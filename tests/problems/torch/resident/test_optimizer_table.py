@@ -356,8 +356,8 @@ def after(change):
 @pytest.mark.parametrize(
     ("build", "text"),
     [
-        (late_counter, "only on its state"),
-        (anchored, "only on its state"),
+        (late_counter, "cannot be saved"),
+        (anchored, "cannot be saved"),
         (OwnRate, "sets its own rate"),
         (WithoutRate, "group without a rate"),
         (plateau, "needs a metric"),

@@ -203,7 +203,7 @@ class Hidden(torch.optim.SGD):
         (lambda module, lr: torch.optim.SGD(make_model().parameters(), lr), "module that it gets"),
         (lambda module, lr: None, "must return a torch.optim optimizer"),
         (torch.optim.AdamW, r"function of \(module, lr\)"),
-        (lambda module, lr: Hidden(module.parameters(), lr), "only on its state"),
+        (lambda module, lr: Hidden(module.parameters(), lr), "cannot be saved, in Hidden.counter"),
     ],
 )
 def test_optimizer_that_cannot_work_is_one_error(problem, build, text):

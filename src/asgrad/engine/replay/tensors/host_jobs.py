@@ -12,8 +12,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from asgrad.engine.replay.checkpoints import Arrays, Stored
 from asgrad.engine.replay.tensors.jobs import JobComputer, JobSpec
+from asgrad.errors import AsgradError
 from asgrad.methods.parts.work import Work
+from asgrad.methods.parts.work.hooks import EstimatorError
 from asgrad.problems.base import Problem
 from asgrad.problems.torch.gradients import GradientProblem
 from asgrad.problems.torch.reproducibility import reproducible_settings
@@ -63,5 +66,16 @@ class HostJobs:
 
     def save(self, worker: int, state: np.ndarray) -> None:
         """Write the state of a worker's optimizer to `state`, from which its last job started."""
-        save_state(self._computer.worker_states[worker], state)
+        try:
+            save_state(self._computer.worker_states[worker], state)
+        except AsgradError as error:  # like a mistake in a hook, it ends the run, not just the job
+            raise EstimatorError(str(error)) from error
         self._n_saves[worker] = state.item(0)
+
+    def list_state(self) -> Arrays:
+        """Yield the state of the workers' optimizers, for the checkpoint of a replay."""
+        return self._computer.list_state(self._model)
+
+    def load_state(self, x0: np.ndarray, stored: Stored) -> None:
+        """Continue from the arrays of `list_state`, in a run that began at `x0`."""
+        self._computer.load_state(self._model, x0, stored)

@@ -50,11 +50,18 @@ class Torch(Optimizer):
     the server, the evaluations and the result are those after ``eval()``, except with
     ``average=True``, which averages the training points. Workers send their training points.
 
-    The global random generators follow the run's seed if the optimizer draws from them within its
-    first 32 steps. Unless it is one of PyTorch's own, without hooks, it keeps a copy of the model.
+    The global random generators follow the run's seed in every step. Threads share them, so only
+    one thread at a time steps an optimizer, unless it is one of PyTorch's own, without hooks. Any
+    other optimizer also keeps a copy of the model.
 
-    Checkpoints hold the `state`, `param_groups`, schedulers and attributes with numbers or tensors,
-    also of a wrapped optimizer. `train` rejects an optimizer whose steps depend on anything else.
+    Checkpoints hold the `state`, the `param_groups`, and the attributes with numbers, tensors, or
+    lists, deques and dicts of them. This includes wrapped optimizers, schedulers, and schedulers
+    inside schedulers. If any other value changes, such as a counter in a closure or a private
+    random generator, `train` raises an error, and `compare` warns and writes no checkpoint. Objects
+    that exist outside of `build`, such as a log, are not saved, and must not affect the steps.
+
+    On the workers of `train`, the state has a fixed size. A list there can grow to 1,000 numbers,
+    so keep a longer history in a deque with `maxlen`.
 
     References
     ----------

@@ -4,23 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch
 
 from asgrad.errors import AsgradError, describe_error
-from asgrad.problems.torch.global_rng import (
-    find_used_libraries,
-    get_global_rng_state,
-    seed_global_rngs,
-)
+from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.gradients import GradientProblem
 from asgrad.problems.torch.resident.optimizer_parts import Build, OptimizerParts
 from asgrad.problems.torch.resident.resident_model import Tensors, is_out_of_memory
-
-# Seeding takes a lock that all threads share, so later steps are seeded only if one of these drew.
-_N_WATCHED = 32
 
 
 class ModuleOptimizer(OptimizerParts):
@@ -36,8 +30,6 @@ class ModuleOptimizer(OptimizerParts):
     rates, factor : list, float
         Each group's own rate, and the multiplier that its "lr" now includes.
     n_steps : int
-    is_random : bool
-        Whether a step has drawn from a global generator.
     modal : list
         The optimizers that have `train` and `eval`.
     """
@@ -45,12 +37,13 @@ class ModuleOptimizer(OptimizerParts):
     def __init__(
         self, problem: GradientProblem, build: Build, lr: float, pieces: Tensors, seed: int = 0
     ):
-        self._name, self._seed = f"the optimizer {build}", seed % 2**64
+        self.name, self._seed = f"the optimizer {build}", seed % 2**64
+        self._arguments = problem, build, lr
         with seed_global_rngs(self._seed):
             super().__init__(problem._module.module, build, lr, pieces)
         self._optional: Collection[int] = problem.optional_tensors
         self.groups = [group for each in self.optimizers for group in each.param_groups]
-        self.rates, self.factor, self.n_steps, self.is_random = self._read_rates(), 1.0, 0, False
+        self.rates, self.factor, self.n_steps = self._read_rates(), 1.0, 0
         for each in self.optimizers:  # PyTorch would advise against `capturable` in the first steps
             each._warned_capturable_if_run_uncaptured = True
         for scheduler in self.hidden:
@@ -59,6 +52,10 @@ class ModuleOptimizer(OptimizerParts):
         for each in self.modal:
             each.train()
         self._set_model(pieces)
+
+    def build_again(self) -> ModuleOptimizer:
+        """Return the optimizer that a run would build if it resumed at the current model."""
+        return ModuleOptimizer(*self._arguments, [p.data for p in self.parameters], self._seed)
 
     def _set_model(self, pieces: Tensors) -> None:
         self._pieces = pieces
@@ -80,23 +77,17 @@ class ModuleOptimizer(OptimizerParts):
                 self.parameters[i].grad = None
         self._scale_rates(factor)
         self.n_steps += 1
-        if self.is_standard:
+        with self._seed_step(not self.is_standard):
             self._step_parts(gradient)
-        else:
-            self._step_seeded(gradient)
+        if not self.is_standard:
             torch._foreach_copy_(pieces, [part.data for part in self.parameters])
             self._check_rates()
         for part in self.parameters:
             part.grad = None
 
-    def _step_seeded(self, gradient: Tensors) -> None:
-        if not self.is_random and self.n_steps > _N_WATCHED:
-            self._step_parts(gradient)
-            return
-        with seed_global_rngs(self._seed, self.n_steps):
-            before = {} if self.is_random else get_global_rng_state(gradient[0].device)
-            self._step_parts(gradient)
-            self.is_random = not before or bool(find_used_libraries(gradient[0].device, before))
+    def _seed_step(self, may_draw: bool) -> AbstractContextManager[None]:
+        """Seed only a user's code, because seeding takes a lock that all threads share."""
+        return seed_global_rngs(self._seed, self.n_steps) if may_draw else nullcontext()
 
     def _step_parts(self, gradient: Tensors) -> None:
         rule = "step with dense gradients and without a closure"
@@ -104,14 +95,15 @@ class ModuleOptimizer(OptimizerParts):
             for optimizer in self.optimizers:
                 optimizer.step()
             rule = f"return schedulers that can take step {self.n_steps} without arguments"
-            for scheduler in self.schedulers:
-                self._call_unscaled(scheduler.step)
+            with self._seed_step(self.is_standard and self.has_user_schedule):
+                for scheduler in self.schedulers:
+                    self._call_unscaled(scheduler.step)
         except Exception as error:
             if is_out_of_memory(error):
                 raise
             model = [part.data for part in self.parameters]
             if torch.nn.utils.get_total_norm([*gradient, *model]).isfinite():
-                text = f"{self._name} must {rule}, but raises {describe_error(error)}"
+                text = f"{self.name} must {rule}, but raises {describe_error(error)}"
                 raise AsgradError(text) from error
             torch._foreach_mul_(model, torch.nan)  # the run has diverged
 
@@ -148,7 +140,7 @@ class ModuleOptimizer(OptimizerParts):
         for found, rate in zip(self._read_rates(), self.rates, strict=True):
             if self.factor != 1 and not math.isclose(found, rate * self.factor, rel_tol=1e-6):
                 raise AsgradError(
-                    f"{self._name} sets its own rate, which a schedule or decay of the recipe "
+                    f"{self.name} sets its own rate, which a schedule or decay of the recipe "
                     "cannot multiply; remove that, or return a PyTorch scheduler in build's list."
                 )
 
@@ -157,7 +149,7 @@ class ModuleOptimizer(OptimizerParts):
             return
         if None in self.rates:
             raise AsgradError(
-                f"{self._name} has a group without a rate, which a schedule or decay of the recipe "
+                f"{self.name} has a group without a rate, which a schedule or decay of the recipe "
                 "cannot multiply; remove that, or pass lr to the optimizer."
             )
         self.factor = factor

@@ -7,7 +7,13 @@ from typing import Any
 
 import torch
 from torch.nn import Module, Parameter
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import (
+    CyclicLR,
+    LambdaLR,
+    LRScheduler,
+    MultiplicativeLR,
+    ReduceLROnPlateau,
+)
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from asgrad.errors import AsgradError, describe_error, short_repr
@@ -28,9 +34,13 @@ class OptimizerParts:
         Those that `build` has returned.
     wrapped, hidden : list
         The further optimizers and schedulers in the attributes and hooks of `optimizers`.
+    nested : list
+        The further schedulers that the `state_dict` of a scheduler holds as objects.
     is_standard : bool
         Whether all `optimizers` are PyTorch's own, without hooks. Their steps then draw no random
         numbers, set no rate, and keep no reference to the memory of a gradient or a parameter.
+    has_user_schedule : bool
+        Whether the steps of `schedulers` may run a user's code.
     """
 
     def __init__(self, original: Module, build: Build, lr: float, pieces: Tensors):
@@ -84,6 +94,15 @@ class OptimizerParts:
         others = [each for each in found if _is_optimizer(each) and is_own(each)]
         self.wrapped = [each for each in others if each not in self.optimizers]
         self.hidden = [x for x in found if isinstance(x, LRScheduler) and is_own(x.optimizer)]
+        known = self.schedulers + self.hidden
+        held = _find_schedulers([each.state_dict() for each in self.schedulers])
+        self.nested = [each for each in held if each not in known and is_own(each.optimizer)]
+        self.has_user_schedule = any(map(_runs_user_code, _find_schedulers(self.schedulers)))
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether a step runs only PyTorch's code, all of whose state can be saved."""
+        return self.is_standard and not self.has_user_schedule
 
 
 def list_reachable(root: Any) -> Iterator[Any]:
@@ -97,6 +116,15 @@ def list_reachable(root: Any) -> Iterator[Any]:
             seen.add(id(value))
             stack += get_references(value, set())
             yield value
+
+
+def _find_schedulers(root: Any) -> list[LRScheduler]:
+    return [each for each in list_reachable(root) if isinstance(each, LRScheduler)]
+
+
+def _runs_user_code(scheduler: LRScheduler) -> bool:
+    takes_function = isinstance(scheduler, LambdaLR | MultiplicativeLR | CyclicLR)
+    return takes_function or type(scheduler).__module__ != LRScheduler.__module__
 
 
 def _is_optimizer(value: Any) -> bool:

@@ -4,19 +4,21 @@ The first number counts the saves, so a state of zeros is that of a new optimize
 length and the bytes of a JSON header, and the tensors in the order in which it lists them. A tensor
 with another dtype than the model's takes one number per byte, so that no value is rounded.
 
-The header lists the factor of the rates, the `state` of each optimizer and the options of each
-group; those of wrapped optimizers come last. An optional fourth item holds the attributes of the
-`ModuleOptimizer` and of each optimizer, the schedulers' `state_dict`s, and each `requires_grad`.
+The header is in the form of `state_encoding.py`. It lists the factor of the rates, the `state` of
+each optimizer and the options of each group; those of wrapped optimizers come last. An optional
+fourth item holds the attributes of the `ModuleOptimizer` and of each optimizer, the schedulers'
+`state_dict`s, and each `requires_grad`.
+
+Unless an optimizer runs only PyTorch's code, each save is also loaded into a second optimizer that
+never steps. Any difference between the two is state that was not saved, and raises an error.
 """
 
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from copy import copy
-from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -27,70 +29,126 @@ from asgrad.errors import AsgradError
 from asgrad.problems.base import Problem
 from asgrad.problems.torch.data.batch import get_tensors
 from asgrad.problems.torch.gradients import GradientProblem
+from asgrad.problems.torch.resident import state_encoding
 from asgrad.problems.torch.resident.module_optimizer import ModuleOptimizer
 from asgrad.problems.torch.resident.optimizer_parts import Build, list_reachable
 from asgrad.problems.torch.resident.resident_model import Tensors
+from asgrad.problems.torch.resident.state_comparison import find_difference
 
 _N_BLOCKS: WeakKeyDictionary[object, dict[Build, int]] = WeakKeyDictionary()
+_TWINS: WeakKeyDictionary[ModuleOptimizer, _Twin] = WeakKeyDictionary()
 _TRIAL_RATE = 1e-3
 _N_TRIAL_STEPS = 12  # Lookahead may create its slow weights only when it first uses them
-_Scalar = int | float | str | None
+_SPARE_NUMBERS = 256
+
+
+class _Twin(NamedTuple):
+    """A second result of the `build` of an optimizer, without memory for its parameters."""
+
+    optimizer: ModuleOptimizer
+    shared: dict[int, Any]
+    """By id, the containers that both hold, such as a user's log. They are the state of neither."""
+
+    @classmethod
+    def of(cls, optimizer: ModuleOptimizer) -> _Twin:
+        """Build the twin of `optimizer`."""
+        twin = optimizer.build_again()
+        for part in twin.parameters:
+            part.data = part.new_zeros(()).expand_as(part)
+        own, other = _list_containers(optimizer), _list_containers(twin)
+        return cls(twin, {key: x for key, x in own.items() if key in other})
+
+
+def _list_containers(optimizer: ModuleOptimizer) -> dict[int, Any]:
+    found = list_reachable(optimizer.optimizers + optimizer.schedulers)
+    return {id(x): x for x in found if isinstance(x, state_encoding.Mutable)}
 
 
 def save_state(optimizer: ModuleOptimizer, blocks: np.ndarray) -> None:
     """Write the state of `optimizer` to the contiguous `blocks`, and count that save."""
     flat = torch.from_numpy(blocks).view(-1)
-    pieces = _list_pieces(optimizer, flat.dtype)
-    sizes = [piece.numel() for piece in pieces]
-    if 1 + sum(sizes) > len(flat):
+    pieces = _list_pieces(optimizer)
+    if 1 + sum(map(len, pieces)) > len(flat):
         raise AsgradError(
-            f"train: the state of the optimizer must not grow after {_N_TRIAL_STEPS} steps; "
-            "allocate it earlier."
+            f"train: on workers, the state of {optimizer.name} must not grow after "
+            f"{_N_TRIAL_STEPS} steps, except for lists of up to {state_encoding.MAX_LIST_LENGTH} "
+            "numbers; allocate it earlier, or keep a history in a deque with maxlen."
         )
+    _write(pieces, flat)
+
+
+def export_state(optimizer: ModuleOptimizer) -> np.ndarray:
+    """Return the state of `optimizer` as blocks of shape (n, dim, 1), for any size of it."""
+    pieces, dim = _list_pieces(optimizer), sum(part.numel() for part in optimizer.parameters)
+    n_blocks = -(-(1 + sum(map(len, pieces))) // dim)
+    blocks = torch.zeros(n_blocks, dim, 1, dtype=optimizer.parameters[0].dtype, device="cpu")
+    _write(pieces, blocks.view(-1))
+    return blocks.numpy()
+
+
+def _write(pieces: Tensors, flat: torch.Tensor) -> None:
+    sizes = [len(piece) for piece in pieces]
     flat[0] = flat[0] % 2**23 + 1
     for out, piece in zip(flat[1 : 1 + sum(sizes)].split(sizes), pieces, strict=True):
         out.copy_(piece)
 
 
-def _list_pieces(optimizer: ModuleOptimizer, dtype: torch.dtype) -> Tensors:
-    """Return the vectors to save. Other objects are left out, which `check_saving` notices."""
-    pieces: Tensors = []
-    known = {id(part): i for i, part in enumerate(optimizer.parameters)}
+def _list_pieces(optimizer: ModuleOptimizer) -> Tensors:
+    """Return the vectors to save; raise if they are not the whole state."""
+    header, tensors = _encode(optimizer)
+    if not optimizer.is_plain and _find_unsaved(optimizer, header, tensors):
+        _TWINS[optimizer] = _Twin.of(optimizer)  # the last one may hold keys of earlier saves
+        header, tensors = _encode(optimizer)
+        if path := _find_unsaved(optimizer, header, tensors):
+            raise _make_error(optimizer, f"in {path}")
+    pieces = [torch.tensor([len(header)]), torch.frombuffer(header, dtype=torch.uint8)]
+    for tensor in tensors:
+        piece = tensor.detach().contiguous().view(-1)
+        is_model_type = piece.dtype == optimizer.parameters[0].dtype
+        pieces.append(piece if is_model_type else piece.view(torch.uint8))
+    return pieces
 
-    def encode(value: Any) -> Any:
-        if isinstance(value, _Scalar):
-            return value
-        if id(value) in known:
-            return ["same", known[id(value)]]
-        if torch.is_tensor(value) and not isinstance(value, torch.nn.Parameter):
-            known[id(value)] = len(known)
-            piece = value.detach().contiguous().view(-1)
-            pieces.append(piece if piece.dtype == dtype else piece.view(torch.uint8))
-            name = str(value.dtype).removeprefix("torch.")
-            return ["tensor", name, value.shape, value.is_cpu, len(pieces[-1])]
-        if isinstance(value, dict):
-            return ["dict", *map(encode, value.items())]
-        if isinstance(value, list | tuple):
-            return ["list" if isinstance(value, list) else "tuple", *map(encode, value)]
-        return ["omitted"]
 
+def _find_unsaved(optimizer: ModuleOptimizer, header: bytearray, tensors: Tensors) -> str | None:
+    twin, remaining = _TWINS[optimizer].optimizer, iter(tensors)
+    _restore(twin, header, lambda *_: next(remaining))
+    return find_difference(optimizer, twin)
+
+
+def _make_error(optimizer: ModuleOptimizer, place: str) -> AsgradError:
+    return AsgradError(
+        f"train: {optimizer.name} has state that cannot be saved, {place}; keep it in the "
+        "attributes of the optimizer or scheduler, as numbers, tensors, or lists or deques of them."
+    )
+
+
+def _encode(optimizer: ModuleOptimizer) -> tuple[bytearray, Tensors]:
+    """Return the header of the state, and the tensors that it lists."""
     everyone, states = optimizer.optimizers + optimizer.wrapped, []
     for each in everyone:
         indices = {id(p): i for i, p in _number_parameters(each).items()}
         states.append({indices.get(id(key), key): x for key, x in _get_state(each).items()})
-    groups = [
+    groups = [group for each in everyone for group in each.param_groups]
+    options = [
         {key: x for key, x in group.items() if key not in ("params", "param_names")}
-        for each in everyone
-        for group in each.param_groups
+        for group in groups
     ]
     rest = (
-        [{key: vars(optimizer)[key] for key in ("rates", "n_steps", "is_random")}]
+        [{key: vars(optimizer)[key] for key in ("rates", "n_steps")}]
         + [_get_attributes(each) for each in everyone],
-        [each.state_dict() for each in optimizer.schedulers + optimizer.hidden],
+        tuple(each.state_dict() for each in _list_schedulers(optimizer)),
         [part.requires_grad for part in optimizer.parameters],
     )
-    header = bytearray(json.dumps(encode([optimizer.factor, states, groups, rest])), "ascii")
-    return [torch.tensor([len(header)]), torch.frombuffer(header, dtype=torch.uint8), *pieces]
+    # Loading updates these in place, so further references to them stay valid.
+    kept = [*groups, *(vars(x).get(key) for x in everyone for key in ("param_groups", "state"))]
+    omitted = set(map(id, kept))
+    if not optimizer.is_plain:
+        if optimizer not in _TWINS:
+            _TWINS[optimizer] = _Twin.of(optimizer)
+        omitted |= _TWINS[optimizer].shared.keys()
+    root, dtype = [optimizer.factor, states, options, rest], optimizer.parameters[0].dtype
+    value, tensors = state_encoding.encode(root, optimizer.parameters, dtype, omitted)
+    return bytearray(json.dumps(value), "ascii"), tensors
 
 
 def _number_parameters(optimizer: Any) -> dict[int, torch.Tensor]:
@@ -102,13 +160,18 @@ def _get_state(optimizer: Any) -> dict[Any, Any]:
 
 
 def _get_attributes(optimizer: Any) -> dict[str, Any]:
-    """Return the scalars and tensors in attributes. A list of floats may be a user's log."""
+    """Return the attributes that hold numbers or tensors, except PyTorch's tables of hooks."""
     return {
         key: x
         for key, x in vars(optimizer).items()
         if key not in ("state", "param_groups", "defaults")
-        and (isinstance(x, _Scalar) or get_tensors(x))
+        and not (key.startswith("_optimizer_") and key.endswith("_hooks"))
+        and (isinstance(x, state_encoding.Scalar) or state_encoding.holds_data(x) or get_tensors(x))
     }
+
+
+def _list_schedulers(optimizer: ModuleOptimizer) -> list[Any]:
+    return optimizer.schedulers + optimizer.hidden + optimizer.nested
 
 
 def load_state(optimizer: ModuleOptimizer, blocks: np.ndarray) -> None:
@@ -116,52 +179,41 @@ def load_state(optimizer: ModuleOptimizer, blocks: np.ndarray) -> None:
     flat = blocks.reshape(-1)
     if flat[0] == 0:
         return
-    position, known = 2 + int(flat[1]), list(optimizer.parameters)
+    position = 2 + int(flat[1])
 
-    def decode(item: Any) -> Any:
+    def read_tensor(name: str, shape: list[int], is_cpu: bool, size: int) -> torch.Tensor:
         nonlocal position
-        if not isinstance(item, list):
-            return item
-        if item[0] in ("same", "omitted"):
-            return known[item[1]] if item[1:] else ...
-        if item[0] != "tensor":
-            return {"dict": dict, "list": list, "tuple": tuple}[item[0]](map(decode, item[1:]))
-        _, name, shape, is_cpu, size = item
         piece = flat[position : (position := position + size)]
         tensor = torch.from_numpy(piece.astype(name if name == flat.dtype.name else np.uint8))
-        device = "cpu" if is_cpu else known[0].device
-        known.append(tensor.view(getattr(torch, name)).view(shape).to(device))
-        return known[-1]
+        device = "cpu" if is_cpu else optimizer.parameters[0].device
+        return tensor.view(getattr(torch, name)).view(shape).to(device)
 
-    header = json.loads(flat[2:position].astype(np.uint8).tobytes())
-    optimizer.factor, states, groups, *rest = decode(header)
+    _restore(optimizer, bytearray(flat[2:position].astype(np.uint8)), read_tensor)
+
+
+def _restore(
+    optimizer: ModuleOptimizer, header: bytearray, read_tensor: Callable[..., torch.Tensor]
+) -> None:
+    merged: dict[int, Any] = {}
+
+    def merge(new: Any, saved: Any) -> Any:
+        return state_encoding.merge(new, saved, merged)
+
+    state = state_encoding.decode(json.loads(header), optimizer.parameters, read_tensor)
+    optimizer.factor, states, groups, *rest = state
     everyone = optimizer.optimizers + optimizer.wrapped
     for group, saved in zip([g for x in everyone for g in x.param_groups], groups, strict=False):
-        group.update(_merge(group, saved))
+        group.update(merge(group, saved))
     for each, state in zip(everyone, states, strict=False):
         parameters, own = _number_parameters(each), _get_state(each)
-        own.update(_merge(own, {parameters.get(key, key): x for key, x in state.items()}))
+        own.update(merge(own, {parameters.get(key, key): x for key, x in state.items()}))
     for attributes, schedulers, flags in rest:
         for each, saved in zip([optimizer, *everyone], attributes, strict=True):
-            vars(each).update(_merge(vars(each), saved))
-        for each, saved in zip(optimizer.schedulers + optimizer.hidden, schedulers, strict=True):
-            each.load_state_dict(_merge(each.state_dict(), saved))
+            vars(each).update(merge(vars(each), saved))
+        for each, saved in zip(_list_schedulers(optimizer), schedulers, strict=False):
+            each.load_state_dict(merge(each.state_dict(), saved))
         for part, flag in zip(optimizer.parameters, flags, strict=True):
             part.requires_grad_(flag)
-
-
-def _merge(new: Any, saved: Any) -> Any:
-    """Return `saved`, with the omitted objects and the dict types of a `new` optimizer's value."""
-    if isinstance(saved, dict):
-        merged = copy(new) if isinstance(new, dict) else {}
-        for key, value in saved.items():
-            if value is not ...:
-                merged[key] = _merge(merged.get(key), value)
-        return merged
-    if isinstance(saved, list | tuple):
-        items = dict(enumerate(new)) if isinstance(new, list | tuple) else {}
-        return type(saved)(_merge(items.get(i), value) for i, value in enumerate(saved))
-    return new if saved is ... else saved
 
 
 def count_state_blocks(problem: Problem, build: Build) -> int:
@@ -170,9 +222,13 @@ def count_state_blocks(problem: Problem, build: Build) -> int:
     known = _N_BLOCKS.setdefault(problem._module, {})
     if build not in known:
         trial = _Trial(problem, build)
-        trial.run(_N_TRIAL_STEPS)
-        pieces = _list_pieces(trial.optimizer, trial.x.dtype)
-        size = 1 + sum(map(len, pieces)) + len(pieces[1])  # numbers may get more digits
+        trial.run(1)
+        early, _ = _encode(trial.optimizer)
+        trial.run(0 if trial.optimizer.is_plain else _N_TRIAL_STEPS - 1)
+        header, tensors = _encode(trial.optimizer)
+        size = 2 + sum(x.numel() if x.dtype == trial.x.dtype else x.nbytes for x in tensors)
+        size += 2 * len(header) + _SPARE_NUMBERS  # numbers may get more digits
+        size += state_encoding.count_room(json.loads(early), json.loads(header))
         known[build] = -(-size // problem.dim)
     return known[build]
 
@@ -181,24 +237,17 @@ def check_saving(problem: Problem, build: Build) -> str:
     """Raise unless saving and loading preserves the optimizer's steps. Return its options."""
     assert isinstance(problem, GradientProblem)
     _N_BLOCKS.pop(problem._module, None)  # `build` may read variables that have changed
-    blocks = np.zeros(count_state_blocks(problem, build) * problem.dim, problem.dtype)
     # A resumed run builds its optimizer at another model.
     trials = first, second = _Trial(problem, build), _Trial(problem, build, scale=0.5)
-    options, before = _describe(first.optimizer), [trial.count_integers() for trial in trials]
-    first.run(_N_TRIAL_STEPS)
-    save_state(first.optimizer, blocks)
-    load_state(second.optimizer, blocks)
+    options = _describe(first.optimizer)
+    n_steps = (1, 1) if first.optimizer.is_plain else (_N_TRIAL_STEPS, 3)
+    first.run(n_steps[0])
+    load_state(second.optimizer, export_state(first.optimizer))
     second.x.copy_(first.x)
     for trial in trials:
-        trial.run(3)
-    # A counter that was not saved may act only at a late milestone.
-    counters = [trial.count_integers() - old for trial, old in zip(trials, before, strict=True)]
-    if counters[0] != counters[1] or not torch.equal(first.x, second.x):
-        raise AsgradError(
-            f"train: the steps of the optimizer {build} must depend only on its state, "
-            "param_groups, schedulers and attributes with numbers or tensors, so that the run can "
-            "be saved and replayed; keep other values in its state, or use replay or compare."
-        )
+        trial.run(n_steps[1])
+    if not torch.equal(first.x, second.x):
+        raise _make_error(first.optimizer, "such as a global variable")
     return options
 
 
@@ -207,9 +256,9 @@ def _describe(optimizer: ModuleOptimizer) -> str:
     shapes = [[tuple(p.shape) for p in group["params"]] for group in optimizer.groups]
     text = f"{optimizer.optimizers} {shapes}"
     for each in optimizer.optimizers + optimizer.wrapped if optimizer.wrapped else ():
-        scalars = {key: x for key, x in vars(each).items() if isinstance(x, _Scalar)}
+        scalars = {key: x for key, x in vars(each).items() if isinstance(x, state_encoding.Scalar)}
         text += f" {type(each).__name__} {scalars} {getattr(each, 'defaults', '')}"
-    for each in optimizer.schedulers + optimizer.hidden:
+    for each in _list_schedulers(optimizer):
         text += f" {type(each).__name__} {each.state_dict() | {'step': None}}"
     return ADDRESS.sub("", text)
 
@@ -223,12 +272,7 @@ class _Trial:
         self.optimizer = ModuleOptimizer(problem, build, _TRIAL_RATE, self._split(self.x))
 
     def run(self, n_steps: int) -> None:
-        """Take `n_steps`, or one if that suffices. Later ones may fail at a schedule's end."""
-        for _ in range(1 if self.optimizer.is_standard else n_steps):
+        """Take `n_steps`. Later ones may fail at a schedule's end, which a run then reports."""
+        for _ in range(n_steps):
             with suppress(AsgradError) if self.optimizer.n_steps else nullcontext():
                 self.optimizer.step(self._split(self.x), self._split(self.x.cos()), 1.0)
-
-    def count_integers(self) -> Counter[str]:
-        """Count the values in the optimizers and their hooks that may count steps."""
-        found = list_reachable(self.optimizer.optimizers + self.optimizer.schedulers)
-        return Counter(repr(x) for x in found if type(x) in (int, count))
