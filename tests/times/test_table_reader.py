@@ -448,6 +448,7 @@ FINISHED = "node,state,seconds\n" + "a,COMPLETED,1\nb,COMPLETED,10\n" * 200
         ("b,CD,10\nb,TO,86400\n", "1 job of 'b'"),
         ("b,timed out,\n", "1 job of 'b'"),
         ("c,PREEMPTED,60\n", "1 job of 'c'"),
+        ("a,PREEMPTED,1.1\n" * 41, "41 jobs of 'a'"),
     ],
 )
 def test_jobs_that_were_cut_off_after_running_long_are_an_error(read, jobs, message):
@@ -455,6 +456,59 @@ def test_jobs_that_were_cut_off_after_running_long_are_an_error(read, jobs, mess
         read(FINISHED + jobs)
     skipped = read(FINISHED + jobs, doubtful_rows="skip")
     assert {name: set(times) for name, times in skipped.items()} == {"a": {1}, "b": {10}}
+
+
+def test_occasional_preemption_is_skipped(read):
+    text = "node,state,seconds\n" + "a,COMPLETED,600\nb,COMPLETED,60\n" * 20
+    found = read(text + "a,PREEMPTED,900\n", note="skipped 1 job whose 'state' is 'PREEMPTED'")
+    assert found == {"a": [600] * 20, "b": [60] * 20}
+    with pytest.raises(AsgradError, match="ran long and then got preempted"):
+        read(text + "a,PREEMPTED,9000\n")
+
+
+def make_sacct(steps, columns=range(5), jobs=("7", "8_1", "9")):
+    """Return a log whose second job fails after a step. A step of "" is the job's own row."""
+    rows = [("JobID", "JobName", "NodeList", "Elapsed", "State")]
+    for job, elapsed in zip(jobs, ("00:10:00", "00:00:03", "00:05:00"), strict=True):
+        for step in steps:
+            state = "FAILED" if elapsed == "00:00:03" and step in ("", "batch") else "COMPLETED"
+            rows.append((f"{job}.{step}".rstrip("."), step or "train", "n1", elapsed, state))
+    return "\n".join("|".join(row[i] for i in columns) for row in rows)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        make_sacct([""]),
+        make_sacct(["", "batch", "extern"]),
+        make_sacct(["", "batch", "extern", "0"]),
+        make_sacct(["", "0"]),
+        make_sacct(["", "ext+"]),
+        make_sacct(["", "batch", "extern"], columns=[1, 2, 3, 4]),
+        make_sacct(["batch", "extern"]),
+        make_sacct(["batch"]),
+        make_sacct([""], jobs=("7.1", "7.2", "7.3")),
+    ],
+)
+def test_each_slurm_job_counts_once_and_only_if_it_finished(read, text):
+    assert read(text) == {"n1": [600, 300]}
+
+
+def test_job_with_several_steps_needs_a_decision(read):
+    with pytest.raises(AsgradError, match="job 7 and its steps both have rows"):
+        read(text := make_sacct(["", "0", "1"]))
+    assert read(text, note="skipped 6 steps", doubtful_rows="skip") == {"n1": [600, 300]}
+    assert len(read(text, doubtful_rows="keep")["n1"]) == 9
+
+
+def test_stored_reading_keeps_or_skips_the_steps_as_it_did(tmp_path):
+    (path := tmp_path / "t.csv").write_text(make_sacct(["", "extern"]))
+    times = FromTable(str(path))
+    readings = json.loads(describe_tables([times])["times_readings"])
+    for expected in [600, 300], [600, 600, 3, 300, 300]:
+        read_as_stored([times], {"times_readings": json.dumps(readings)})
+        assert times._cached_durations()[0].tolist() == expected
+        next(iter(readings.values())).pop("steps", None)
 
 
 def test_jobs_that_timed_out_can_be_kept(read):
@@ -482,6 +536,7 @@ def test_job_that_was_canceled_before_its_start(read, start):
     [
         ("step_ms_rank0,step_ms_rank1", [1e-3, 1e-3]),
         ("ms_gpu0,ms_gpu1", [1e-3, 1e-3]),
+        ("step-ms-1,step-ms-2", [1e-3, 1e-3]),
         ("a100_ms_mean,h100_ms_mean", [1e-3, 1e-3]),
         ("hours_site_1,minutes_site_2", [3600, 60]),
         ("aws-us-east,aws-us-west", [1, 1]),
@@ -489,11 +544,14 @@ def test_job_that_was_canceled_before_its_start(read, start):
     ],
 )
 def test_units_within_the_titles_of_a_wide_table(read, header, sizes):
-    found = read(f"{header}\n120,120\n")
+    found = read(f"{header}\n120,120\n", note="took the unit" * (sizes[0] != 1))
     assert [times[0] for times in found.values()] == pytest.approx([120 * x for x in sizes])
 
 
-@pytest.mark.parametrize("stem", ["site_us_", "rack-h-", "hr-pc-", "ms-0", "step_min_gpu"])
+@pytest.mark.parametrize(
+    "stem",
+    ["site_us_", "rack-h-", "hr-pc-", "ms-0", "step_min_gpu", "lab-ms-", "lab_ms_", "a.ms.gpu"],
+)
 def test_unit_that_may_be_part_of_a_workers_name_must_be_given(read, stem):
     with pytest.raises(AsgradError, match="give its unit with unit="):
         read(text := f"{stem}1,{stem}2\n120,240\n")
