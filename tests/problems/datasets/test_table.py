@@ -253,3 +253,27 @@ def test_text_is_an_identifier_if_most_of_its_values_occur_once(n_repeated, is_k
     x, y = np.random.default_rng(0).normal(size=(2, lands.size))
     frame = pd.DataFrame({"x": x, "land": [f"land {n}" for n in lands], "land_id": lands, "y": y})
     assert load(frame, label="y").preprocessing.columns == ("x", "land")[: 1 + is_kept]
+
+
+@pytest.mark.parametrize(
+    ("name", "n_rows", "is_feature"),
+    [
+        ("patient_id", 2, False),
+        ("PatientID", 3, False),
+        ("subject", 2, False),
+        ("order_id", 2, False),
+        ("city", 2, True),
+        ("store_id", 3, True),
+        ("store_id", 20, True),
+        ("user_city", 2, True),
+        ("subject", 10, True),
+    ],
+)
+def test_id_with_few_rows_is_dropped_unlike_a_category(name, n_rows, is_feature):
+    codes = np.r_[np.arange(60).repeat(n_rows), np.arange(60, 70)]
+    rng = np.random.default_rng(0)
+    columns = {name: [f"P{code:03}" for code in codes], "x": rng.normal(size=codes.size)}
+    frame = pd.DataFrame(columns | {"y": rng.normal(size=codes.size)})
+    assert len(load(frame, label="y").preprocessing.feature_names) == 2 + 70 * is_feature
+    requested = load(frame, label="y", features=[name, "x"])
+    assert len(requested.preprocessing.feature_names) == 72
