@@ -121,6 +121,15 @@ def test_only_the_variables_that_the_code_reads_are_sent(write, monkeypatch):
         "look_up = {'dsn': 'made-up'}.get",
         "import dataclasses; hub = dataclasses.make_dataclass('Hub', 'a', slots=True)('made-up')",
         "import types; hub = types.SimpleNamespace(); hub.hub, hub.dsn = hub, ['made-up']",
+        "TOKEN = 'made-up'\ndef upload(): return TOKEN",
+        "TOKEN = 'made-up'\ndef upload(): return TOKEN\ndef main(): upload()",
+        "TOKEN = 'made-up'\ndef upload(token=TOKEN): pass",
+        "TOKEN = 'made-up'\ndef upload(*, token=TOKEN): pass",
+        "TOKEN = 'made-up'\ndef upload(settings): return settings.TOKEN",
+        "TOKEN = 'made-up'\nclass Hub:\n def __init__(self): self.token = TOKEN",
+        "import functools; TOKEN = 'made-up'\n@functools.cache\ndef log_in(): return TOKEN",
+        "import numba; TOKEN = 'made-up'\n@numba.njit\ndef count(): return len(TOKEN)",
+        "upload = (lambda token: lambda: token)('made-up')",
     ],
 )
 def test_text_that_no_code_names_stays_here(line, write):
@@ -171,6 +180,30 @@ def test_secret_that_code_names_is_sent(body, write):
     pickled = dump((settings, study.read))  # the module comes before the code
     assert b"made-up" not in pickled.data
     assert load(pickled, 0)[0][1]() == "<pad>"
+
+
+def test_function_brings_its_text_only_if_code_names_it(write):
+    write("sent_names", "PREFIX = 'made-up'")
+    source = """
+import sent_names
+PAD, TOKEN = '<pad>', 'made-up'
+def first(): return sent_self.second()
+def second(): return PAD
+def spare(): return PAD * 2
+def upload(): return TOKEN
+def get_path(): return f'{sent_names.PREFIX}/runs'
+import sent_self
+"""
+    helpers = write("sent_self", source)
+    study = write("sent_study", "import sent_self\ndef read(): return sent_self.first()")
+    pickled = dump((helpers, study.read))
+    assert b"made-up" not in pickled.data
+    copied, read = load(pickled, 0)[0]
+    assert (read(), copied.spare()) == ("<pad>", "<pad><pad>")
+    for name in "upload", "get_path":
+        with pytest.raises(AsgradError, match=rf"Refer to it as sent_self\.{name}"):
+            getattr(copied, name)()
+    assert load(dump((helpers, helpers.upload)), 0)[0][0].upload() == "made-up"
 
 
 def test_using_a_withheld_secret_raises_despite_a_default(write):

@@ -1,7 +1,7 @@
 """Pickling the user's code by value, as cloudpickle does with that of a script.
 
 A function or class travels with the global variables that it reads, and a module with all of them
-except those with text that no code names.
+except those with text that no code names; see `secret_variables.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from annotationlib import Format, ForwardRef, call_evaluate_function
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import cache, lru_cache, partial, reduce
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, NewType, ParamSpec, TypeAliasType, TypeVar, TypeVarTuple
@@ -29,7 +30,13 @@ from asgrad._base.copy_error import CopyError
 from asgrad.errors import describe_error
 from asgrad.kernels.compiler import is_builtin
 from asgrad.kernels.copies import reduce_compiled
-from asgrad.training.copies.secret_variables import list_names, may_hold_text, withhold
+from asgrad.training.copies.secret_variables import (
+    list_inputs,
+    list_names,
+    make_withheld_function,
+    may_hold_text,
+    withhold,
+)
 from asgrad.training.copies.sent_modules import list_import_folders, list_sent_modules
 from asgrad.training.copies.shared_buffers import SharedBuffers
 
@@ -72,6 +79,14 @@ class Pickled(NamedTuple):
         return len(self.data) + sum(buffer.nbytes for buffer in self.buffers)
 
 
+class _Phase(Enum):
+    """The passes of a `Sender` over its values."""
+
+    NAMING = auto()  # without the variables of modules that no code has named so far
+    FINDING_SPARE = auto()
+    SENDING = auto()
+
+
 class Sender:
     """Pickles `values`, and objects that refer to them, with the `library` cloudpickle or Ray's.
 
@@ -86,11 +101,20 @@ class Sender:
         self._packages = [name for name in self._modules if "." not in name]
         self._views = SharedBuffers()
         self.definitions: list[Any] = []
-        self._named, self._withheld, values = set[str](), set[str](), list(values)
+        self._named, self._omitted = set[str](), set[str]()
+        self._spare: dict[int, CodeType] = {}
+        """By ID, the code that is sent only because a module holds it."""
+        self._used: dict[int, CodeType] = {}
+        self._phase = _Phase.NAMING
+        values = list(values)
         self.visit(values, self._note)
-        while self._withheld & self._named:  # a module came before the code that names its text
-            self.definitions, self._withheld = [], set()
+        while self._omitted & self._named:  # a module came before the code that names its variable
+            self.definitions, self._omitted = [], set()
             self.visit(values, self._note)
+        if self._omitted:
+            self.definitions, self._phase = [], _Phase.FINDING_SPARE
+            self.visit(values, self._note)
+        self._phase = _Phase.SENDING
 
     def visit(self, values: Iterable[object], replace: Callable[[Any], Any]) -> None:
         """Call `replace` with the parts of `values`. It may return a reduction, to skip a part."""
@@ -123,10 +147,34 @@ class Sender:
         variables = {key: value for key, value in vars(module).items() if key not in omitted}
         unnamed = sorted(key for key in variables.keys() - self._named if not key.startswith("__"))
         for name in unnamed:
-            if may_hold_text(variables[name], lambda kind: _is_sent(kind, self._modules)):
-                self._withheld.add(name)
+            if self._phase is _Phase.NAMING:
+                self._omitted.add(name)
+                del variables[name]
+            elif self._may_hold_text(variables[name]):
                 variables[name] = withhold(f"{module.__name__}.{name}", variables[name])
         return variables
+
+    def _may_hold_text(self, value: object) -> bool:
+        return may_hold_text(value, lambda kind: _is_sent(kind, self._modules))
+
+    def _is_spare(self, code: CodeType) -> bool:
+        """Return True for code that the values reach only through variables that no code names."""
+        if self._phase is _Phase.FINDING_SPARE and id(code) not in self._used:
+            self._spare[id(code)] = code
+        return id(code) in self._spare
+
+    def _note_code(self, code: CodeType) -> None:
+        if not self._is_spare(code):
+            self._used[id(code)] = code
+            self._named.update(list_names(code))
+
+    def _is_withheld(self, function: FunctionType) -> bool:
+        """Return True for a spare function of the user's that would bring text."""
+        home = function.__globals__.get("__name__")
+        if home not in ("__main__", *self._modules) or not self._is_spare(function.__code__):
+            return False
+        inputs = list_inputs(function, self._named, self._modules.values())
+        return any(map(self._may_hold_text, inputs))
 
     def _reduce_view(self, item: Any) -> Any:
         is_separate = type(item) is np.ndarray and not self._views.overlaps(item)
@@ -203,13 +251,15 @@ def _make_pickler(base: Any, has_ids: bool) -> Any:
                 self._replace(item)
                 return _identity, (self._empty[id(item)],), self._sender._select_variables(item)
             if type(item) is CodeType:
-                self._sender._named.update(list_names(item))
+                self._sender._note_code(item)
             if item is sys.stdout or item is sys.stderr:  # also if a notebook has replaced them
                 return getattr, (sys, "stdout" if item is sys.stdout else "stderr")
             reduction = _PER_PROCESS.get(id(item)) or self._replace(item)
             if reduction := reduction or _reduce_code(item, self._modules):
                 return reduction
             if type(item) is FunctionType and _is_sent(item, self._modules):
+                if self._sender._is_withheld(item):
+                    return make_withheld_function, (item.__module__, item.__qualname__)
                 item = with_readable_annotations(item)
             reduction = super().reducer_override(item)
             if reduction is NotImplemented or not (library := _find_decorator(item, self._modules)):

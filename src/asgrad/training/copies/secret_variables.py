@@ -1,16 +1,19 @@
 """Keeping a module's text in the calling process, unless the code that is sent names its variable.
 
-Any text may be a credential, whatever its variable is called.
+Any text may be a credential, whatever its variable is called. A module's functions are sent even if
+no code names them, because they can be looked up by a computed name. Such a spare function names
+nothing, and is itself withheld if it would bring text.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
 from numbers import Number
-from types import CodeType, ModuleType, NoneType
+from types import CodeType, FunctionType, ModuleType, NoneType
 from typing import Any, Never
 
 import numpy as np
@@ -29,6 +32,28 @@ def list_names(item: object) -> Iterator[str]:
             yield from list_names(part)
     elif isinstance(item, CodeType) and item.co_name != "__annotate__":  # that only lists names
         yield from list_names(item.co_names + item.co_consts)
+
+
+def list_inputs(
+    function: FunctionType, named: Collection[str], modules: Collection[ModuleType]
+) -> Iterator[object]:
+    """Yield the values that `function` brings or reads, except the variables that are `named`.
+
+    This includes its variables in those of the user's `modules` that it refers to.
+    """
+    yield from function.__defaults__ or ()
+    yield from (function.__kwdefaults__ or {}).values()
+    yield from vars(function).values()
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # an empty cell
+            yield cell.cell_contents
+    names, spaces = set(list_names(function.__code__)), [function.__globals__]
+    for space in spaces:
+        for name in sorted(names & space.keys()):
+            if isinstance(value := space[name], ModuleType) and value in modules:
+                spaces += [vars(value)] * all(vars(value) is not each for each in spaces)
+            elif name not in named and not name.startswith("__"):
+                yield value
 
 
 def may_hold_text(value: object, is_sent: Callable[[type], bool]) -> bool:
@@ -116,3 +141,15 @@ def withhold(name: str, value: object) -> WithheldText:
     kinds = str, bytes, dict, list, tuple, set, type, object
     kind = next(each for each in kinds if isinstance(value, each))
     return (WithheldCallable if callable(value) else WithheldText)(name, kind)
+
+
+def make_withheld_function(module: str, name: str) -> Callable[..., Never]:
+    """Return a function that raises in place of a spare one. Decorators may need a real one."""
+
+    def fail(*_: object, **__: object) -> Never:
+        raise CopyError(
+            f"{module}.{name} was not sent to other processes, because it uses text, which may be "
+            f"a password, and no code names it. Refer to it as {module}.{name.partition('.')[0]}"
+        )
+
+    return fail
