@@ -16,12 +16,13 @@ import sys
 import threading
 import warnings
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, TextIO
 
 from asgrad._base.control_characters import MaskedStream, mask_controls
 from asgrad._base.encoding import SUBSTITUTE
 from asgrad._base.limits import explain_exhaustion
+from asgrad._base.signals import handle_signal
 from asgrad._base.system import handle_as_ctrl_c
 from asgrad.cli.log_handler import log_to_stderr, warn_once
 from asgrad.errors import AsgradError, sanitize_name
@@ -29,10 +30,10 @@ from asgrad.errors import AsgradError, sanitize_name
 
 def main() -> None:
     """Run the command in `sys.argv` and exit. Invalid input gives one line and exit code 2."""
-    hook, signal_numbers = sys.unraisablehook, list(_termination_signals())
+    hook, handlers = sys.unraisablehook, ExitStack()
     try:
-        for number in signal_numbers:
-            signal.signal(number, handle_as_ctrl_c)
+        for number in _termination_signals():
+            handlers.enter_context(handle_signal(number, handle_as_ctrl_c))
         _prepare_streams()
         _reduce_garbage_collection()
         with warnings.catch_warnings(), log_to_stderr(), explain_exhaustion():
@@ -63,8 +64,7 @@ def main() -> None:
         code = _print_error(f"{error.strerror or error}{where}.", 2)
     finally:
         sys.unraisablehook = hook
-        for number in signal_numbers:
-            signal.signal(number, signal.SIG_DFL)
+        handlers.close()
     sys.exit(code)
 
 

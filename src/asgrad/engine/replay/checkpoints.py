@@ -23,6 +23,7 @@ from zipfile import ZipFile
 import numpy as np
 
 from asgrad._base.files import fsync, replace_path
+from asgrad._base.signals import handle_signal
 from asgrad.errors import warn
 
 INTERVAL_SECONDS = 600.0
@@ -156,10 +157,8 @@ def saving_on_sigterm(folder: Path | None) -> Iterator[None]:
             signal.raise_signal(number)
 
     remove_marks()
-    signal.signal(signal.SIGTERM, request)
     try:
-        yield
+        with handle_signal(signal.SIGTERM, request):
+            yield
     finally:
-        if signal.getsignal(signal.SIGTERM) is request:
-            signal.signal(signal.SIGTERM, previous)
         remove_marks()

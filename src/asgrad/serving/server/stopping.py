@@ -9,9 +9,9 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from contextlib import ExitStack, contextmanager, suppress
 
+from asgrad._base.signals import handle_signal
 from asgrad._base.system import handle_as_ctrl_c
 from asgrad.errors import AsgradError
 from asgrad.training.supervisor import Runtime
@@ -72,16 +72,12 @@ class StopRequest:
 
         Signals that the process ignores stay ignored. Only the main thread can handle signals.
         """
-        previous: dict[int, Any] = {}
-        try:
+        with ExitStack() as handlers:
             if threading.current_thread() is threading.main_thread():
                 for number in (getattr(signal, name, None) for name in _SIGNALS):
                     if number and signal.getsignal(number) not in (signal.SIG_IGN, None):
-                        previous[number] = signal.signal(number, self._record_signal)
+                        handlers.enter_context(handle_signal(number, self._record_signal))
             yield
-        finally:
-            for number, handler in previous.items():
-                signal.signal(number, handler)
 
     def forward_signals(self) -> None:
         """Pass the termination signals that were held back to the program, which usually exits.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import time
@@ -184,6 +185,19 @@ def test_sigterm_does_not_wait_for_the_runs_of_a_killed_job(tmp_path):
             assert received
     finally:
         signal.signal(signal.SIGTERM, previous)
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it forks")
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_forked_child_does_not_wait_for_a_checkpoint(tmp_path):
+    with checkpoints.saving_on_sigterm(tmp_path):
+        (tmp_path / "pieces").mkdir()
+        (mark := tmp_path / "pieces/partial-0.running").touch()
+        (child := multiprocessing.get_context("fork").Process(target=time.sleep, args=[20])).start()
+        child.terminate()
+        child.join()
+        assert child.exitcode != 0
+        assert mark.exists()
 
 
 def test_run_that_has_ended_holds_sigterm_back_until_it_is_saved(tmp_path, monkeypatch):
