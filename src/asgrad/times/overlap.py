@@ -23,8 +23,8 @@ class Overlap(Condition):
     accumulate : int
         Gradients per local step.
     shares : tuple of float
-        Sizes relative to the mean message: of the download to a worker that has no model, then of
-        each fragment. A job that reads x_s uploads fragment s, and downloads the one before.
+        The size of each fragment's upload, relative to the usual one. A job that reads x_s uploads
+        fragment s.
     """
 
     gradients: int

@@ -103,6 +103,8 @@ class Direction(Condition):
         own = times.begin(n_workers, (int(clock.key) + self._direction) % 2**62)
         share = 1.0 if self.share is None else self.share
         factors = expand_scale(caller, "share", share, n_workers)
+        if self._direction == DOWN and factors.any():
+            clock = clock._replace(whole_model=1 / factors.max())
         shapes = np.full(n_workers, float(own.shape))
         if own.seconds is shifted_rate_seconds:  # both directions enter at the same point
             own = times.begin(n_workers, (int(clock.key) + 2) % 2**62)

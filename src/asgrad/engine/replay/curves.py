@@ -13,6 +13,7 @@ from asgrad.engine.replay.curve_chart import Panel, make_charts
 from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.engine.replay.plan import _sum_arrivals
 from asgrad.errors import AsgradError, check_choice, check_type
+from asgrad.methods.parts.work import Learner
 from asgrad.methods.recipes import Parts
 from asgrad.trace import Trace
 from asgrad.trace.simulated_threads import SIMULATED_THREADS
@@ -24,8 +25,8 @@ if TYPE_CHECKING:
 _X_AXES = {"step": "steps", "time": "times", "bytes": "upload_bytes"}
 _MAX_MARKED_POINTS = 20
 COLUMNS = ("stepsize", "seed", "step", "time", *METRICS)
-Sizes = float | tuple[int, ...] | None
-"""The bytes of one upload, for all workers or for each."""
+Sizes = float | tuple[int, ...] | np.ndarray | None
+"""The bytes of one upload: of all jobs, a tuple with those of each worker, or an array by job."""
 
 
 def count_message_bytes(parts: Parts, trace: Trace, dim: int, dtype: str) -> Sizes:
@@ -34,16 +35,28 @@ def count_message_bytes(parts: Parts, trace: Trace, dim: int, dtype: str) -> Siz
         return None
     with suppress(Exception):  # a run without links does not need a user's `n_bytes`
         itemsize = np.dtype(dtype).itemsize
-        return parts._get_upload_sizes(dim, itemsize) or float(parts.code_bytes(dim, itemsize))
+        size = parts._get_upload_sizes(dim, itemsize) or float(parts.code_bytes(dim, itemsize))
+        if isinstance(work := parts.work, Learner) and work.fragments > 1:
+            shares = np.take(work._upload_sizes, trace.jobs.read_step % len(work._upload_sizes))
+            return np.rint(get_job_bytes(size, trace) * shares).astype(np.int64)
+        return size
     return None
+
+
+def get_job_bytes(size: float | tuple[int, ...] | np.ndarray, trace: Trace) -> np.ndarray:
+    """Return the bytes of each job's upload, given the result of `count_message_bytes`."""
+    if isinstance(size, np.ndarray):
+        return size
+    by_job: np.ndarray = np.broadcast_to(size, trace.n_workers)[trace.jobs.worker]
+    return by_job
 
 
 def sum_uploads(
     size: Sizes, trace: Trace, steps: np.ndarray, jobs: np.ndarray
 ) -> np.ndarray | None:
     """Return the bytes that had arrived at `steps`, in `jobs` uploads of the given `size`."""
-    if isinstance(size, tuple):
-        return _sum_arrivals(trace, steps, np.array(size)[trace.jobs.worker]).astype(np.float64)
+    if isinstance(size, tuple | np.ndarray):
+        return _sum_arrivals(trace, steps, get_job_bytes(size, trace)).astype(np.float64)
     return None if size is None else size * jobs
 
 

@@ -46,6 +46,7 @@ class Simulator:
             init, n_workers, record, works=works, any_worker=any_worker, links=clock.links,
             server=clock.server, forgets=forgets, step_seconds=clock.step_seconds,
             interrupts=clock.interrupts, shares=clock.shares, overlap=clock.overlap,
+            downloads=clock.downloads,
         )  # fmt: skip
         self.storage.set_count("pending", events.DECIDED)
         self.storage.set_count("varying", clock._varying_directions)

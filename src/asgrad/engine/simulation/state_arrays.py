@@ -221,6 +221,8 @@ class ServerState(NamedTuple):
     """float64: `Overlap.shares`; empty unless the workers keep their own model."""
     pacing: np.ndarray = np.zeros(0, PACING)
     """One PACING record per worker; empty unless they never wait, in timed rounds."""
+    downloads: np.ndarray = np.zeros(0)
+    """float64: `Clock.downloads`; empty if each download is a whole model."""
 
 
 def ensure_capacity(array: np.ndarray, size: int) -> np.ndarray:

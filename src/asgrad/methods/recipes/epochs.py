@@ -12,7 +12,8 @@ import numpy as np
 from asgrad._base.specs import label
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
-from asgrad.methods.parts.work import Streaming
+from asgrad.methods.parts.work import Learner
+from asgrad.methods.parts.work.estimator import declares_upload_size
 from asgrad.methods.parts.work.local_options import drops_last, has_epochs
 from asgrad.methods.parts.work.local_steps import MAX_WORK
 from asgrad.methods.recipes.base import Parts, Recipe
@@ -23,7 +24,7 @@ from asgrad.trace import Trace
 def bind_shards(recipe: Recipe, problem: Problem) -> Recipe:
     """Return `recipe` with the local steps that its epochs, if any, take on `problem`.
 
-    A method that needs the sizes of the shards gets them too, and `Streaming` its fragments.
+    A method that needs the sizes of the shards gets them too, and a `Learner` its fragments.
     """
     recipe = bind_fragments(recipe, problem)
     if recipe.method.needs_sample_counts:
@@ -33,12 +34,23 @@ def bind_shards(recipe: Recipe, problem: Problem) -> Recipe:
     return bind_batches(recipe, count_batches(problem, drops_last(recipe.work)))
 
 
-def bind_fragments(recipe: Recipe, problem: Problem) -> Recipe:
+def bind_fragments[P: Parts](recipe: P, problem: Problem) -> P:
     """Return `recipe` with the sizes of its messages, if they are fragments of the model."""
-    work = recipe.work
-    return (
-        replace(recipe, work=work._for_problem(problem)) if isinstance(work, Streaming) else recipe
-    )
+    if not isinstance(recipe.work, Learner) or recipe.work.fragments == 1:
+        return recipe
+    work = recipe.work._for_problem(problem)
+    sizes, itemsize = work._download_sizes, np.dtype(problem.dtype).itemsize
+    if recipe.encoder and not declares_upload_size(work):
+        # An encoder may keep a fixed number of values, or compress only some of the tensors.
+        fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
+        encoder, usual = cast(Any, fitted.encoder), fitted.code_bytes(problem.dim, itemsize)
+        sizes = tuple(
+            encoder.fitted(each.size, each.shapes).n_bytes(each.size, itemsize) / (usual or 1)
+            for each in work._fragments
+        )
+    pairs = zip(work._fragments, sizes, strict=True)
+    fragments = tuple(fragment._replace(upload=size) for fragment, size in pairs)
+    return replace(recipe, work=work._with_fragments(fragments))
 
 
 def bind_batches(recipe: Recipe, n_batches: np.ndarray) -> Recipe:

@@ -23,29 +23,35 @@ def check_learner(parts: Any, method: object = None) -> None:
 
 def _describe_parts(parts: Any) -> str:
     work = parts.work
-    if isinstance(work, Streaming) and parts.optimizer != SGD():
+    if parts.optimizer != SGD() and isinstance(work, Streaming):
         return (
             f"+{label(parts.optimizer)} would move all fragments in every round; remove it, and "
             "set outer_momentum"
         )
+    if parts.optimizer != SGD() and work.download_share < 1:
+        return (
+            f"+{label(parts.optimizer)} would move more of the model than an answer holds; remove "
+            "it, and apply its rule in direction, to the part that travels"
+        )
     if parts.download and work.download_share < 1:  # noqa: SIM102
-        if parts.download.format == "int2" or parts.optimizer != SGD() or parts.aggregator:
+        if parts.download.format == "int2" or parts.aggregator:
             return (
                 f"+{label(parts.download)} must leave the rest of the model unchanged; use a "
-                "format other than int2, and no server optimizer or aggregator"
+                "format other than int2, and no aggregator"
             )
-    for stage in chain_stages(parts.encoder) if work.upload_share < 1 else ():
+    is_sparse = work.upload_share < 1 and work.fragments == 1
+    for stage in chain_stages(parts.encoder) if is_sparse else ():
         has_share = isinstance(stage, Sparse) and not (stage.k or getattr(stage, "per_tensor", 0))
         if not (has_share or hasattr(stage, "wire_format")):
             return (
                 f"+{label(stage)} needs the whole model in every message; use a format such as "
-                "int8, or top-k with a share"
+                "int8, top-k with a share, or fragments"
             )
     return ""
 
 
 def _describe_method(work: Learner, method: object) -> str:
-    if isinstance(work, Streaming) and not isinstance(method, Sync):
+    if (isinstance(work, Streaming) or work.fragments > 1) and not isinstance(method, Sync):
         return f"all workers send one fragment, so the method must be sync, got {label(method)}"
     if isinstance(method, TimedRounds) and work.overlap != (None if method.overlap else 0):
         return (
@@ -64,6 +70,16 @@ def _describe_method(work: Learner, method: object) -> str:
 def never_waits(recipe: Any) -> bool:
     """Return True if the workers of `recipe` train until their answer arrives."""
     return isinstance(recipe.work, Learner) and recipe.work.overlap is None
+
+
+def scores_workers(parts: Any) -> bool:
+    """Return True if a replay evaluates the mean of the workers' models; see `scored_model`."""
+    if not isinstance(work := parts.work, Learner):
+        return False
+    if work.scored_model:
+        return work.scored_model == "workers"
+    selects = work.upload_share < 1 or parts.encoder is None
+    return bool(work.fragments == 1 and work.download_share < 1 and selects)
 
 
 def describe_idle_overlap(recipe: Any) -> str:

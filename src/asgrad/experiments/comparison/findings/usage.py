@@ -11,7 +11,8 @@ from contextlib import suppress
 
 import numpy as np
 
-from asgrad.engine.replay.curves import count_message_bytes
+from asgrad.engine.replay.curves import count_message_bytes, get_job_bytes
+from asgrad.engine.simulation.implied_conditions import find_differences
 from asgrad.methods.parts.work import Learner
 from asgrad.methods.recipes import Recipe
 from asgrad.times import AnyTimes, Links
@@ -52,27 +53,29 @@ def measure_usage(
 
 def _count_bytes(trace: Trace, fitted: Recipe, dim: int, dtype: str) -> tuple[float, float]:
     """Return the bytes of the results that arrived, and of the models of the jobs that started."""
-    jobs, itemsize, work = trace.jobs, np.dtype(dtype).itemsize, fitted.work
+    jobs, itemsize = trace.jobs, np.dtype(dtype).itemsize
     if trace.n_sent:  # with a common model, workers exchange sums of payloads, which are dense
         vector = fitted.code_bytes(dim, itemsize) if trace.header.own_models else dim * itemsize
         return (float(vector * trace.n_sent),) * 2
     if (size := count_message_bytes(fitted, trace, dim, dtype)) is None:
         return math.nan, math.nan
-    up = np.broadcast_to(size, trace.n_workers)[jobs.worker]
-    model = fitted.download_bytes(dim, itemsize)
-    down = np.full(trace.n_jobs, dim * itemsize if model is None else model, np.float64)
-    if isinstance(work, Learner):  # a worker without a model gets all of it
-        up = up * np.take(work._sizes, jobs.read_step, mode="wrap")
-        shares = np.take(work._sizes, jobs.read_step - 1, mode="wrap")
-        down *= np.where(_lacks_model(trace), 1 / work.download_share, shares)
+    up, down = get_job_bytes(size, trace), _count_downloads(trace, fitted, dim, itemsize)
     has_started = ~np.isnan(jobs.start_time) & (jobs.assign_time < trace.header.end_time)
     return float(up[jobs.delivered].sum()), float(down[has_started | jobs.delivered].sum())
 
 
-def _lacks_model(trace: Trace) -> np.ndarray:
-    """Return the mask of each worker's first job, and its first after an outage or a lost job."""
-    jobs = trace.jobs
-    order, mask = np.argsort(jobs.worker, kind="stable"), jobs.fresh != 0
-    mask[order[:1]] = True
-    mask[order[1:]] |= (np.diff(jobs.worker[order]) != 0) | ~jobs.delivered[order[:-1]]
-    return mask
+def _count_downloads(trace: Trace, fitted: Recipe, dim: int, itemsize: int) -> np.ndarray:
+    """Return the bytes of each job's download, as the simulator charges them."""
+    jobs, whole = trace.jobs, dim * itemsize
+    usual = fitted.download_bytes(dim, itemsize) or whole
+    if (differences := find_differences(fitted)) is None:
+        return np.full(trace.n_jobs, usual, np.float64)
+    order, previous = np.argsort(jobs.worker, kind="stable"), np.full(trace.n_jobs, -1)
+    previous[order[1:]] = np.where(np.diff(jobs.worker[order]) == 0, order[:-1], -1)
+    lacks_model = previous < 0
+    if isinstance(fitted.work, Learner):
+        lacks_model |= (jobs.fresh != 0) | ~jobs.delivered[previous]
+    totals = np.append(0, np.cumsum(np.resize(differences.sizes, trace.n_steps)))
+    missed = usual * (totals[jobs.read_step] - totals[jobs.read_step[previous]])
+    first = usual * differences.first
+    return np.where(lacks_model, first, np.minimum(missed, max(whole, first)))
