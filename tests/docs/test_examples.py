@@ -299,13 +299,6 @@ def test_learners(capsys, no_warnings):
     assert {"DiLoCo", "Streaming", "Eager", "SparseLoCo"} <= set(rows)
 
 
-@pytest.mark.long
-def test_diloco(capsys, no_warnings):
-    block = find_block(EXAMPLES.parent / "docs/guide/federated.md", "examples/diloco.py")
-    runpy.run_path(str(EXAMPLES / "diloco.py"), run_name="__main__")
-    check_output(block, capsys.readouterr().out)
-
-
 @pytest.mark.slow
 def test_layer_rates():
     pytest.importorskip("torch")

@@ -1,0 +1,1 @@
+"""The round lengths that `compare` derives, against the best ones by brute force."""
