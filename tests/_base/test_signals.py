@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from asgrad._base.signals import shield_children
+
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="it forks")
 
 START = """
@@ -35,3 +37,16 @@ with handle_signal(signal.SIGTERM, print), handle_signal(signal.SIGTERM, lambda 
 print(signal.getsignal(signal.SIGTERM).name)
 """
     assert run(code) == [str(-signal.SIGTERM)] * 5 + ["inner", "SIG_DFL"]
+
+
+def test_shielded_process_survives_but_its_children_do_not():
+    code = """
+os.kill(os.getpid(), signal.SIGTERM)
+with unshield_children():
+    os.kill(os.getpid(), signal.SIGTERM)
+    end_child()
+    (program := subprocess.Popen(["sleep", "20"])).terminate()
+    print(program.wait())
+"""
+    with shield_children():
+        assert run(code) == [str(-signal.SIGTERM)] * 2

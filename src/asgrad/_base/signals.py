@@ -61,9 +61,6 @@ def _get_mask() -> set[int | signal.Signals]:
 
 @contextmanager
 def _mask_sigterm(*, is_blocked: bool) -> Iterator[None]:
-    if os.name != "posix":
-        yield
-        return
     how = signal.SIG_BLOCK if is_blocked else signal.SIG_UNBLOCK
     mask = signal.pthread_sigmask(how, [signal.SIGTERM])
     try:
