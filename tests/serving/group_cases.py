@@ -50,6 +50,46 @@ def case_outer_step_and_samples(rank, serve):
         assert list(run.state_dict()) == ["weight"]
 
 
+class Halving(ag.Learner):
+    def compute(self, job):
+        y = job.train(job.y, job.early)
+        y = job.train((y + job.x) / 2, job.work - job.early)
+        job.send(job.x - y)
+        job.y = y / 2
+
+
+def case_every_rank_gets_the_model_of_a_learner(rank, serve):
+    """The gradient is 2. The answer −2 arrives after the third step, at y = −4."""
+    result, (net, model) = serve(recipe=Halving(n=2, overlap=1), stepsize=0.5, steps=2), make_line()
+    optimizer, weights = torch.optim.SGD(net.parameters(), 1.0), []
+    with ag.join(model, optimizer) as worker:
+        while not worker.done:
+            take_step(model, optimizer, 1.0 + 2 * rank)
+            weights.append(net.weight.item())
+    assert weights[:4] == [-2, -2, -3, -2.5]
+    assert weights[-1] == -3.5
+    result()
+
+
+def case_every_rank_merges_a_fragment(rank, serve):
+    """Each step moves both weights by −2. The server's first one moves by half of −4."""
+    recipe = "streaming-diloco:local_steps=4,outer_momentum=0"
+    result = serve(recipe=recipe, stepsize=0.5, steps=2)
+    net = torch.nn.Linear(2, 1, bias=False)
+    torch.nn.init.zeros_(net.weight)
+    model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 1.0)
+    weights = []
+    with ag.join(model, optimizer) as worker:
+        while not worker.done:
+            optimizer.zero_grad()
+            model(torch.full((1, 2), 1.0 + 2 * rank)).backward()
+            optimizer.step()
+            weights.append(net.weight[0].tolist())
+    assert weights[:3] == [[-2, -2], [-4, -4], [-4, -6]]
+    assert weights[-1] == [-2, -4]
+    result()
+
+
 def case_master_weights(rank, serve):
     result, (net, model) = serve(steps=2, **HALVING), make_line(torch.bfloat16)
     net.weight.detach().fill_(1)

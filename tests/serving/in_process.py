@@ -48,6 +48,9 @@ class ServerSide:
         ):
             self.inbox.put((connection_id, messages.Goodbye("")))
 
+    def serialize_code(self, what, value):
+        return pickle.dumps(value)
+
     def find_server(self, name, timeout):
         return WorkerSide(self)
 

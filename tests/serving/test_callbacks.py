@@ -62,6 +62,20 @@ def test_trainers_see_different_data_and_from_pretrained_loads_the_run(start_ser
     make_gpt().load_state_dict(run.state_dict())  # including the tied output layer
 
 
+def test_trainer_runs_streaming_diloco(serve, tmp_path):
+    from asgrad.serving.server.run_folder import verify_served_run
+
+    result = serve("streaming-diloco:local_steps=4,outer_momentum=0")
+    seen = fit_gpt(model := make_gpt(), tmp_path / "a", max_steps=11)
+    run = result()
+    assert (run.workers[0].steps, run.trace.n_steps) == (11, 6)
+    tokens = torch.tensor([[token] * 4 for token in seen])
+    before, after = (each.eval()(tokens, labels=tokens).loss for each in (make_gpt(), model))
+    assert after < before
+    torch.testing.assert_close(run.state_dict(), model.state_dict(), rtol=0, atol=0)
+    assert verify_served_run(run.folder)[-1] == 6
+
+
 def test_lora_sends_only_its_adapters(start_server, tmp_path):
     from peft import LoraConfig, PeftModel, get_peft_model
 

@@ -109,7 +109,7 @@ def make_hooks(
     if parts.estimator is None:
         return {}
     hooks = make_server_calls(parts.estimator, task.problem, parts.correction, key)
-    if computes_jobs(work):
+    if computes_jobs(work) and not getattr(task.problem, "holds_updates", False):
         jobs = EstimatorJobs(work, task.problem, task.packed, parts.encoder, gradient, take_steps)
         hooks["job"] = jobs.replay_job
     return hooks

@@ -60,6 +60,8 @@ def serve(
         "rounds:max_delay=1000,weights=share,steps=2,overlap=true+int2z+download:format=int2z". With
         a method other than `rounds` or `local-sgd`, `+local-steps:n=...` sets the steps per update.
         A new run replaces `int2` with `int2z`, which keeps unchanged values exact.
+        The DiLoCo family and a `Learner` leave the inner optimizer, rate and schedule to the loop;
+        the server prints those that the recipe assumes.
     stepsize : float > 0, optional
         The outer learning rate. With 1 and no server optimizer, a step averages the workers'
         models. Default: 1 for `rounds` with the weights "share" or "workers", otherwise 0.7.
@@ -82,7 +84,7 @@ def serve(
     decay : float in [0, 1], optional
         The final fraction of a run with a limit over which updates fade linearly to zero, unless
         the loop's own learning rate is lower already. Default: 0.3 for `rounds` with the weights
-        "share" or "workers" and no schedule, otherwise 0.
+        "share" or "workers", no schedule and no `Learner`, otherwise 0.
     own_data : bool, optional
         Whether to make each worker's influence independent of its speed. Workers then add a
         correction to their gradients, which takes one more copy of the trainable parameters. With
@@ -145,9 +147,26 @@ def serve(
     given, the server warns that it counts server steps.
 
     Methods that need every worker, such as `sync` and `ace`, have `workers` slots, and wait until
-    an empty slot is filled again. The updates of workers that finish alone are scaled down only
-    under `rounds` with the weights "share" or "workers". `rounds` also works in `simulate`,
-    `compare` and `advise`.
+    an empty slot is filled again. `sync` and DiLoCo continue with the present workers if they have
+    `min_workers`, or with ``own_data=False`` once all have joined. The updates of workers that
+    finish alone are scaled down only under `rounds` with the weights "share" or "workers". `rounds`
+    also works in `simulate`, `compare` and `advise`.
+
+    With a `Learner`, such as that of `streaming-diloco`, each loop trains the worker's own model,
+    and the run's result is the server's. It needs `workers`, and the method `rounds`, `local-sgd`,
+    `buffered`, `pure` or `sync`. Its messages are never scaled, so it takes no `decay`, and no
+    `overlap` but its own. A worker that reconnects, also to a resumed server, continues from the
+    server's model, without the learner's state. A DDP job and the trainers' callbacks work as
+    usual. These rules apply to your own learner, and the server first tries it on a small model:
+
+    - It has no `sent` state, and does not call `job.gradient`.
+    - With an overlap, `compute` begins with ``job.train(job.y, n)``, for n >= `job.early`.
+    - With `rounds`, one `job.train` takes all later steps, from a model that does not depend on
+      `job.work`.
+    - `compute` is called again after each `job.train` of a job, whose result takes one more copy
+      of the parameters. If the budget or the loop ends during a job, the remaining calls return
+      their model unchanged.
+    - To resume the run, pass the recipe again. Commands such as `verify` need ``--with FILE.py``.
 
     Compression uses error feedback in both directions, so its errors do not accumulate. A value
     that no worker changed stays exact under `int2z`. `int8` and `bf16` can turn −0 into 0, and

@@ -26,6 +26,7 @@ from asgrad.serving.messages import (
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.serving.pieces import PartialMessages, Piece
 from asgrad.serving.server.mailbox import EndedMailbox, Mailbox
+from asgrad.training.copies.pickling import ByValue
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -120,6 +121,10 @@ class ServerEndpoint:
     def serialize(self, value: object) -> bytes:
         """Return `value` serialized with Ray's cloudpickle."""
         return self._ray.cloudpickle.dumps(value)
+
+    def serialize_code(self, what: str, value: object) -> bytes:
+        """Return `value` serialized with the user's code that it needs; errors name `what`."""
+        return self.serialize(ByValue(self._ray.cloudpickle, what, value))
 
     def leave_final_model(self, final: Assignment, architecture: Architecture | None) -> None:
         """Start an actor that outlives this process, and gives `final` to every late worker."""

@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 from asgrad.errors import AsgradError, describe_error
 from asgrad.serving import messages
 from asgrad.serving.worker import reseeding
+from asgrad.serving.worker.module_names import Tensors
 from asgrad.serving.worker.named_tensors import allocate
 from asgrad.serving.worker.process_group import GroupChannel, find_wrappers
 from asgrad.serving.worker.replica import Replica
@@ -71,8 +72,8 @@ class _SharedReplica(Replica):
         ]
         return len(json.dumps(self.layout)) if self.layout != previous else 0
 
-    def _write(self, *arguments: Any, **options: Any) -> None:
-        super()._write(*arguments, **options)
+    def _copy_from_masters(self, sources: Tensors) -> None:  # every write ends with this
+        super()._copy_from_masters(sources)
         self.is_written = True
 
     def list_tensors(self) -> list[torch.Tensor]:

@@ -9,13 +9,14 @@ import pytest
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
+from asgrad.methods.parts.encoders.encoded_update import as_array
 from asgrad.methods.parts.encoders.wire_formats import (
     FORMATS,
     add_decoded,
     encode_with_feedback,
     payload_bytes,
 )
-from asgrad.serving.payload_encoder import PayloadEncoder, decode_payload
+from asgrad.serving.payload_encoder import PayloadEncoder, read_payload
 from support.wire_reference import rounded
 
 pytestmark = pytest.mark.slow
@@ -108,7 +109,7 @@ def test_worker_drops_an_update_that_the_format_cannot_hold(format, value, index
     update[index] = value
     assert sender.encode(lambda out: np.add(out, update, out), 0) is None
     payload = sender.encode(lambda out: np.subtract(out, 127, out), 1)
-    assert_array_equal(decode_payload(encoder, payload, update.size, "float64"), -127)
+    assert_array_equal(as_array(read_payload(encoder, payload, update.size, "float64")), -127)
 
 
 @pytest.mark.parametrize(("format", "sign_byte"), [("int8", 1031), ("int2", 3), ("int2", 271)])

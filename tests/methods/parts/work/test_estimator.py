@@ -13,7 +13,7 @@ from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradWarning
 from asgrad.recipes import Parts
-from asgrad.serving.server.settings import parse_served_recipe
+from asgrad.serving.server.served_recipe import parse_served_recipe
 from asgrad.streams import Purpose, stream_key
 from support.probing_estimator import Probing, ProbingMessages
 

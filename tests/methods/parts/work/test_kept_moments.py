@@ -7,7 +7,7 @@ import asgrad as ag
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.methods.recipes import parse_recipe
 from asgrad.methods.recipes.clients import apply_clients, parse_clients
-from asgrad.serving.server.settings import parse_served_recipe
+from asgrad.serving.server.served_recipe import parse_served_recipe
 from asgrad.trace import JobStatus
 
 CENTERS = np.random.default_rng(0).normal(size=(4, 5))
