@@ -1,0 +1,1 @@
+"""The DiLoCo family on real workers and shaped links, beside its simulation."""
