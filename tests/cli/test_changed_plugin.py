@@ -1,4 +1,4 @@
-"""A run does not resume after its --with file has changed."""
+"""Resuming after the --with file has changed."""
 
 from unittest.mock import patch
 
@@ -39,7 +39,14 @@ def test_resuming_requires_the_original_file(command, options, tmp_path):
     assert call(0.5, f"{options} --problem tridiagonal --dim 5 --steps 9 --out run").returncode == 0
     before, refused = read_files(), call(0.25, "--resume run")
     assert refused.returncode == 2
-    (line,) = refused.stderr.splitlines()
-    assert "cannot resume run: mine.py has changed since the run" in line
+    cause = "mine.py has changed since the run" if command == "train" else "Scaled.arrive() changed"
+    assert f"cannot resume run: {cause}" in refused.stderr.splitlines()[-1]
     assert read_files() == before
     assert call(0.5, "--resume run").returncode == 0
+    if command != "train":
+        assert call("5e-1", "--resume run").returncode == 0
+        assert call("float(0.5)", "--resume run --ignore-changes Scaled.arrive").returncode == 0
+        assert call("abs(0.5)", "--resume run --ignore-changes all").returncode == 0
+        assert call(0.25, "--resume run --recompute Scaled").returncode == 0
+        assert call(0.25, "--resume run").returncode == 0
+        assert call(0.5, "--resume run").returncode == 2

@@ -413,9 +413,9 @@ def test_resumed_training_refuses_a_changed_value(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", [Momentum, Scaled])
-def test_comparison_refuses_another_value_and_names_the_cache(cls, tmp_path, error_line):
+def test_comparison_refuses_another_value_and_names_the_remedy(cls, tmp_path, error_line):
     options = {"clients": CLIENTS, "out": tmp_path / "run"}
     compare(cls(), **options)
     text = error_line(lambda: compare(assign(cls(), beta=0.1), resume=True, **options))
     assert "cannot resume" in text
-    assert "cache=FOLDER" in text
+    assert "recompute=" in text

@@ -185,4 +185,6 @@ def _is_library(cls: type) -> bool:
 def is_installed(package: str) -> bool:
     """Return True for an imported third-party package that the user does not edit in place."""
     file = getattr(sys.modules.get(package), "__file__", None) or ""
-    return package != "asgrad" and ("site-packages" in file or "dist-packages" in file)
+    is_in_library = "site-packages" in file or "dist-packages" in file
+    # In a worker process, `__main__` is a library's file, but still names the user's script.
+    return is_in_library and package not in ("asgrad", "__main__")

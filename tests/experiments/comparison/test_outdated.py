@@ -76,8 +76,8 @@ def replays(monkeypatch):
     """Has an entry for each replay that is saved."""
     keys, save = [], ComparisonWriter.save_piece
 
-    def record(writer, key, result):
-        save(writer, key, result)
+    def record(writer, key, result, method):
+        save(writer, key, result, method)
         if not key.method.endswith("/start"):  # the same replay computes it
             keys.append(key)
 

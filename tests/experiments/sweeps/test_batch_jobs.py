@@ -48,8 +48,8 @@ def test_one_call_starts_and_continues(job, tmp_path, monkeypatch, error_line, n
     saved = []
     save_piece = ComparisonWriter.save_piece
 
-    def save_until_preempted(writer, key, result):
-        save_piece(writer, key, result)
+    def save_until_preempted(writer, key, result, method):
+        save_piece(writer, key, result, method)
         saved.append(key.seed)
         if len(saved) == 2:
             raise SystemExit

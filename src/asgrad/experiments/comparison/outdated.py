@@ -2,8 +2,8 @@
 
 `_base.migrations` lists the corrections that apply to a run. The rules behind them are gone, so:
 
-- a finished run is *final*. Repeating its call returns the stored result, and any other call
-  raises, because tuning again would replace that result;
+- a finished run is *final*. Repeating its call and code returns the stored result, and any other
+  call raises, because tuning again would replace that result;
 - an unfinished run continues under the current rules. `ComparisonWriter.check` drops the replays
   that no longer apply.
 """
@@ -32,6 +32,8 @@ from asgrad.experiments.comparison.planning.goal import AS_GIVEN
 from asgrad.experiments.comparison.planning.initial_grid import parse_grid, parse_method_grids
 from asgrad.experiments.comparison.planning.own_metric import apply_score
 from asgrad.experiments.comparison.result import Comparison
+from asgrad.experiments.comparison.running.code_record import take_digests
+from asgrad.experiments.comparison.running.edited_code import Edits
 from asgrad.experiments.comparison.settings import AUTO, ComparisonSettings, list_keys, read_options
 from asgrad.experiments.comparison.storage import files
 from asgrad.experiments.comparison.storage.writer import (
@@ -39,6 +41,7 @@ from asgrad.experiments.comparison.storage.writer import (
     describe_mismatch,
     make_mismatch_error,
 )
+from asgrad.experiments.comparison.variants.client_recipes import with_clients
 from asgrad.methods.parts.encoders.default_feedback import without_default_feedback
 from asgrad.methods.recipes import Recipe, parse_recipe
 from asgrad.methods.recipes.clients import parse_clients
@@ -59,25 +62,46 @@ def is_final(path: Path) -> bool:
     return bool(files.list_corrections(files.read_comparison_metadata(folder)))
 
 
-def repeat(command: str, path: Path, settings: ComparisonSettings) -> Comparison:
+def repeat(
+    command: str, path: Path, settings: ComparisonSettings, edits: Edits | None = None
+) -> Comparison:
     """Return the final comparison at `path`; raise if `settings` ask for anything else.
 
     Without a problem, `settings` hold only the options that were added to the stored ones.
     """
-    folder = final_path(path)
+    folder, edits = final_path(path), edits or Edits(command)
     stored = Comparison.load(folder)
     corrections = files.list_corrections(stored.origin)
     if files.is_unfinished_comparison(working := unfinished_path(folder)):
         change = "an extension of it was interrupted"
         raise files.make_final_error(command, folder, corrections, change, working)
-    if change := describe_change(stored, settings):
+    if change := describe_change(stored, settings, edits):
         raise files.make_final_error(command, folder, corrections, change)
+    check_code(folder, settings, edits)
+    edits.reject_changes(folder, is_final=True)
     announce_stored(command, folder, corrections)
     asked = stored.origin["asked"]
     recipes = [_as_run(each, asked) for each in validation.parse_methods(command, settings.methods)]
     labels = set(map(with_stored_defaults, asked["methods"]))
     # The traces of a user's method need its class.
     return Comparison.load(folder, methods=[each for each in recipes if each.label in labels])
+
+
+def check_code(folder: Path, settings: ComparisonSettings, edits: Edits) -> None:
+    """Add the changes of the user's code since the final comparison in `folder` to `edits`."""
+    metadata = files.read_comparison_metadata(folder)
+    if settings.problem is None:
+        return
+    asked = metadata["asked"]
+    _, problems = apply_score(settings, validation.checked_problems(settings.problem), asked)
+    recipes = [_as_run(r, asked) for r in validation.parse_methods("compare", settings.methods)]
+    with suppress(AsgradError):  # the current rules may reject these clients
+        clients = parse_clients("compare", settings.clients)
+        recipes = [with_clients(each, clients, next(iter(problems.values()))) for each in recipes]
+    digests = take_digests(problems, settings.times, recipes)
+    stored = hide_within(files.get_digests(metadata), "\n".join(digests))
+    for recipe in recipes:
+        edits.add(recipe.label, edits.list_changes(stored, digests, recipe.label))
 
 
 def announce_stored(command: str, folder: Path, corrections: Iterable[str]) -> None:
@@ -109,11 +133,13 @@ def check_unfinished(writer: ComparisonWriter, settings: ComparisonSettings) -> 
         raise make_mismatch_error(writer.target, mismatch)
 
 
-def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
+def describe_change(stored: Comparison, settings: ComparisonSettings, edits: Edits) -> str:
     """Say what `settings` add to the comparison `stored`, or change about it; "" if nothing.
 
     This builds no plan, because the current rules may reject or complete the settings differently.
     """
+    if edits.recompute:
+        return "this call asks to recompute a method"
     asked = stored.origin["asked"]
     score = stored.scenarios[0].score_name
     if isinstance(settings.metric, str) and score not in ("", settings.metric):

@@ -7,9 +7,10 @@ from pathlib import Path
 
 from asgrad._runs.folder import METADATA
 from asgrad.experiments.comparison import outdated
+from asgrad.experiments.comparison.running.edited_code import Edits
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage import files
-from asgrad.experiments.sweeps.folder import POINTS, SWEEP
+from asgrad.experiments.sweeps.folder import POINTS, SWEEP, point_folder
 from asgrad.experiments.sweeps.grid import Grid, Point
 from asgrad.experiments.sweeps.result import Sweep
 
@@ -26,7 +27,9 @@ def extend_grid(folder: Path, grid: Grid) -> Grid:
     return grid.extending(stored["vary"], stored["opaque"])
 
 
-def repeat(folder: Path, grid: Grid, get_settings: Callable[[Point], ComparisonSettings]) -> Sweep:
+def repeat(
+    folder: Path, grid: Grid, get_settings: Callable[[Point], ComparisonSettings], edits: Edits
+) -> Sweep:
     """Return the final sweep in `folder`; raise if any point of `grid` asks for anything else."""
     stored, corrections = Sweep.load(folder), _list_corrections(folder)
     comparisons = {tuple(each.settings.values()): each.comparison for each in stored.points}
@@ -34,9 +37,13 @@ def repeat(folder: Path, grid: Grid, get_settings: Callable[[Point], ComparisonS
         with point.named_in_errors():
             comparison, change = comparisons.get(tuple(point.settings.values())), "it lacks a point"
             if comparison is not None:
-                change = outdated.describe_change(comparison, get_settings(point))
+                change = outdated.describe_change(
+                    comparison, settings := get_settings(point), edits
+                )
             if change:
                 raise files.make_final_error("sweep", folder, corrections, change)
+            outdated.check_code(point_folder(folder, point.settings), settings, edits)
+    edits.reject_changes(folder, is_final=True)
     outdated.announce_stored("sweep", folder, corrections)
     return stored
 

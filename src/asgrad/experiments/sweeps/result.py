@@ -18,6 +18,9 @@ from asgrad.experiments.comparison.findings.outcomes import (
 )
 from asgrad.experiments.comparison.measured_curves import tabulate_evaluations
 from asgrad.experiments.comparison.measuring.selection import SUSTAINED, TIME_METRICS
+from asgrad.experiments.comparison.settings import Methods
+from asgrad.experiments.comparison.validation import parse_methods
+from asgrad.experiments.comparison.variants.client_recipes import as_given
 from asgrad.experiments.comparison.verdicts.verdict import Ranking, rank_outcomes
 from asgrad.experiments.comparison.views.canvas import FigureOptions
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
@@ -28,6 +31,7 @@ from asgrad.experiments.sweeps.records import SweepPoint
 from asgrad.experiments.sweeps.views.figure import plot_sweep
 from asgrad.experiments.sweeps.views.layout import SweepLayout
 from asgrad.experiments.sweeps.views.table import sweep_table
+from asgrad.methods.recipes.clients import Clients
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -116,13 +120,17 @@ class Sweep(Publishable):
         return Setup([(point.settings, point.comparison) for point in self.points])
 
     @classmethod
-    def load(cls, path: str | Path) -> Sweep:
+    def load(
+        cls, path: str | Path, *, methods: Methods = (), clients: Clients | None = None
+    ) -> Sweep:
         """Load a sweep. An unfinished one has only its finished points.
 
         Parameters
         ----------
         path : str or path
             The run folder.
+        methods, clients
+            As in `Comparison.load`. Each point gets those of `methods` that it has.
 
         Returns
         -------
@@ -131,10 +139,11 @@ class Sweep(Publishable):
         Raises
         ------
         AsgradError
-            If there is no sweep at `path`, or it is damaged.
+            If there is no sweep at `path`, it is damaged, or no point has one of `methods`.
         """
         check_path("Sweep", "path", path)
-        return cls(**read_sweep(Path(path).expanduser()))
+        recipes = {each.label: as_given(each) for each in parse_methods("Sweep", methods)}
+        return cls(**read_sweep(Path(path).expanduser(), recipes, clients))
 
     def to_frame(self, *, all_evaluations: bool = False) -> DataFrame:
         """Return the tidy table as a pandas DataFrame: a row per point, scenario, method and seed.

@@ -156,7 +156,7 @@ def test_sweep_resumes_and_notices_an_edit(tmp_path, error_line):
     run = partial(fresh, out=tmp_path / "run", resume="auto", vary={"batch": [4, 8]})
     run(vary={"batch": [4]})
     edited = make_gap(lambda p, x: gap(p, x) + 1e-4 * abs(x).sum())
-    assert "metric has changed" in error_line(lambda: run(metric=edited))
+    assert "() changed, which affects pure" in error_line(lambda: run(metric=edited))
     assert run().to_frame().gap.equals(fresh(vary={"batch": [4, 8]}).to_frame().gap)
     assert "test gap" not in str(ag.Sweep.load(tmp_path / "run"))
 

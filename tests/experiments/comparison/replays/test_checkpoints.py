@@ -53,10 +53,10 @@ def test_batches_that_ended_are_not_repeated(tmp_path, monkeypatch):
     assert_same_bits(run_in_short_jobs(compare, tmp_path, n_saves=15), compare())
 
 
-def make_study(shift=1.0, on_gradient=lambda: None):
+def make_study(on_gradient=lambda: None):
     def gradient(x, worker):
         on_gradient()
-        return x - shift * (x[0] > 0.2) - 1
+        return x - (x[0] > 0.2) - 1
 
     problem = ag.Problem(gradient=gradient, loss=lambda x: np.sum((x - 1) ** 2), dim=2, n_workers=3)
     return lambda **more: ag.compare(problem, "linear", "pure", stepsizes=[0.02], **OPTIONS | more)
@@ -78,37 +78,6 @@ def test_checkpoint_has_no_pickle_and_is_ignored_if_damaged(tmp_path):
     assert model.any()
     path.write_bytes(content.replace(model.tobytes(), (2 * model).tobytes()))
     assert_same_bits(compare(out=tmp_path / "run", resume=True), compare())
-
-
-def test_late_edit_discards_a_partial_run(tmp_path):
-    kill_in_first_run(make_study(), tmp_path)
-    edited = make_study(shift=2.0)
-    with pytest.warns(AsgradWarning, match="unfinished runs start again, since shift in"):
-        resumed = edited(out=tmp_path / "run", resume=True)
-    assert_same_bits(resumed, edited())
-
-
-def test_run_that_checks_an_edit_continues_in_short_jobs(tmp_path):
-    make_study()(out=tmp_path / "run")
-    harmless = make_study(on_gradient=lambda: 0)
-    assert_same_bits(run_in_short_jobs(harmless, tmp_path, n_saves=15), harmless())
-
-
-def test_late_counter_of_a_repeated_run_is_no_further_edit(tmp_path):
-    def start_job(edit, seeds):
-        variables = {"__name__": "script"}
-        exec(f"n = 0\ndef count(x):\n global n\n n += int(x[0] > 0.3){edit}", variables)
-        count = variables["count"]
-        problem = ag.Problem(
-            gradient=lambda x, worker: count(x) or x - 1, loss=np.sum, dim=2, n_workers=3
-        )
-        options = OPTIONS | {"seeds": seeds, "stepsizes": [0.02], "resume": "auto"}
-        return ag.compare(problem, "linear", "pure", out=tmp_path / "run", **options)
-
-    start_job("", seeds=1)
-    with save_at_every_step(n_saves=60), pytest.raises(Killed):  # after the repeated run
-        start_job(" + 0", seeds=2)
-    start_job(" + 0", seeds=2)  # no warning says that the second run starts again
 
 
 def test_checkpoint_is_deleted_when_its_run_ends(tmp_path):

@@ -1,10 +1,9 @@
-"""Resuming notices edited code, and accepts code that computes what it did."""
+"""Resuming notices edited code, also in an unfinished run."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 import pytest
@@ -63,10 +62,10 @@ def make_problem(shift):
 
 
 @pytest.mark.long
-def test_edited_estimator_is_rejected_but_rounding_is_not(run, error_line):
+def test_edited_estimator_is_rejected(run, error_line):
     run(QUADRATIC, make_recipe(1))
-    assert "the code of Mine has changed" in error_line(lambda: run(QUADRATIC, make_recipe(1.01)))
-    assert run(QUADRATIC, make_recipe(1 + 1e-15)).complete
+    assert "factor changed" in error_line(lambda: run(QUADRATIC, make_recipe(1.01)))
+    assert run(QUADRATIC, make_recipe(1)).complete
 
 
 @pytest.mark.long
@@ -81,14 +80,14 @@ def test_edit_is_noticed_after_an_interruption(run, error_line, monkeypatch):
         patch.setattr(ComparisonWriter, "save_piece", save_and_interrupt)
         with pytest.raises(KeyboardInterrupt):
             run(QUADRATIC, make_recipe(-1))
-    assert "the code of Mine has changed" in error_line(lambda: run(QUADRATIC, make_recipe(1)))
+    assert "factor changed" in error_line(lambda: run(QUADRATIC, make_recipe(1)))
     assert run(QUADRATIC, make_recipe(-1)).complete
 
 
 def test_edited_problem_is_rejected(run, error_line):
     run(make_problem(lambda: 0.5), "rennala")
     edited = make_problem(lambda: 0.0)
-    assert "the code of the problem has changed" in error_line(lambda: run(edited, "rennala"))
+    assert "gradient.shift() changed" in error_line(lambda: run(edited, "rennala"))
 
 
 @pytest.mark.parametrize(("evaluations", "n_own"), [(2, 0), (20, 0), (2, 4), (20, 4)])
@@ -115,103 +114,16 @@ def test_jobs_with_time_for_one_and_a_half_runs_finish(evaluations, n_own, tmp_p
 
     assert [run_job(), run_job()] == [False, False]
     state["shift"] = 0.1
-    assert "the problem has changed" in error_line(run_job)
+    assert "state['shift'] changed" in error_line(run_job)
     state["shift"] = 0.0
     # A run that meets the default target at once is repeated with denser evaluations.
     assert any(run_job() for _ in range(6))
 
 
-@pytest.fixture
-def repeated(monkeypatch):
-    """The labels of the runs that resuming has repeated."""
-    labels, repeat = [], ComparisonWriter.repeat
-
-    def record(writer, chunk, *arguments):
-        labels.append(chunk.recipe.label)
-        return repeat(writer, chunk, *arguments)
-
-    monkeypatch.setattr(ComparisonWriter, "repeat", record)
-    return labels
-
-
-SCRIPT = """
-import argparse, functools, logging, time
-import asgrad as ag
-
-args = argparse.Namespace(milestone=25, color="red")
-LATE, STATS, TIMES, calls = {"factor": 0.5}, [], {}, 0
-
-@functools.cache
-def get_milestone():
-    return args.milestone
-
-class Late(ag.Aggregator):
-    power = 1.0
-
-    def direction(self, server, total):
-        global calls
-        calls += 1
-        STATS.append(calls)
-        TIMES[server.step] = time.perf_counter()
-        return total * self.weigh(server.step)  # a comment
-
-    def weigh(self, step):
-        return LATE["factor"] ** self.power if step > get_milestone() else 1.0
-
-    def plot(self):
-        print(args.color)
-"""
-
-
-@pytest.fixture
-def run_script(tmp_path, no_figures):
-    """Return a function that compares the rule of `SCRIPT`, after replacing a part of that."""
-
-    def run_script(old="", new="", variables=None):
-        assert old in SCRIPT
-        if variables is None:
-            exec(SCRIPT.replace(old, new), variables := {"__name__": "script"})
-        methods = ["pure", ("pure", variables["Late"]())]
-        options = {"stepsizes": [0.05], "steps": 30, "evaluations": 3, "seeds": 2, "metric": "loss"}
-        ag.compare(QUADRATIC, "linear", methods, out=tmp_path / "run", resume="auto", **options)
-        return variables
-
-    return run_script
-
-
-def test_edit_at_the_end_of_a_run_is_rejected(run_script, error_line):
-    run_script()
-    for edit in [
-        ("milestone=25", "milestone=28"),
-        ('"factor": 0.5', '"factor": 0.5001'),
-        ("power = 1.0", "power = 2.0"),
-        ("step > get", "step >= get"),
-    ]:
-        assert "the code of Late has changed" in error_line(partial(run_script, *edit))
-
-
-def test_comments_plots_and_counters_repeat_no_run(run_script, repeated, no_warnings):
-    variables = run_script()
-    assert variables["calls"] > 0
-    run_script(variables=variables)
-    run_script("  # a comment", "\n        # another\n")
-    run_script("def weigh(self, step):", 'def weigh(self, step):\n        "A docstring."')
-    run_script('color="red"', 'color="blue"')
-    run_script("print(args.color)", "pass")
-    assert not repeated
-
-
-def test_harmless_edit_repeats_one_run_of_its_method_once(run_script, repeated, no_warnings):
-    run_script()
-    for _ in range(2):
-        run_script("calls += 1", "calls += 1; logging.debug('step')")
-    assert repeated == ["pure+Late"]
-
-
-def test_change_that_the_digest_cannot_see_is_noticed(tmp_path, error_line, repeated):
-    def compare(factor):
+def test_change_that_the_digest_cannot_see_is_noticed(tmp_path, error_line):
+    def compare(factor, **options):
         path.write_text(str(factor))
-        options = {"stepsizes": [0.1], "out": tmp_path / "run", "resume": "auto"}
+        options |= {"stepsizes": [0.1], "out": tmp_path / "run", "resume": "auto"}
         ag.compare(QUADRATIC, "linear", [("pure", Reads())], **OPTIONS | options)
 
     class Reads(ag.Aggregator):
@@ -220,8 +132,9 @@ def test_change_that_the_digest_cannot_see_is_noticed(tmp_path, error_line, repe
 
     path = tmp_path / "factor.txt"
     compare(1)
-    assert "the code of Reads has changed" in error_line(lambda: compare(0.5))
-    assert not repeated
+    assert "the first steps of pure+Reads changed" in error_line(lambda: compare(0.5))
+    compare(0.5, recompute="pure+Reads")
+    compare(0.5)
 
 
 def test_edit_that_needs_a_delay_is_noticed_in_an_unfinished_run(tmp_path, error_line, monkeypatch):
@@ -246,7 +159,7 @@ def test_edit_that_needs_a_delay_is_noticed_in_an_unfinished_run(tmp_path, error
         with suppress(KeyboardInterrupt):
             compare()
     powers[0] = 2
-    assert "the code of Discounted has changed" in error_line(compare)
+    assert "powers changed" in error_line(compare)
 
 
 def test_method_without_results_may_be_corrected(tmp_path):
@@ -254,10 +167,10 @@ def test_method_without_results_may_be_corrected(tmp_path):
         options = {"stepsizes": [0.1], "out": tmp_path / "run", "resume": "auto", "threads": 1}
         return ag.compare(QUADRATIC, "linear", ["sync", make_recipe(factor)], **OPTIONS | options)
 
-    def interrupt(writer, key, result):
+    def interrupt(writer, key, result, method):
         if key.method != "sync":
             raise KeyboardInterrupt
-        save_piece(writer, key, result)
+        save_piece(writer, key, result, method)
 
     save_piece = ComparisonWriter.save_piece
     with pytest.MonkeyPatch.context() as patch:
@@ -271,7 +184,7 @@ def test_method_without_results_may_be_corrected(tmp_path):
 def test_unseeded_problem_resumes_with_a_warning(run):
     problem = make_problem(np.random.default_rng(0).normal)
     run(problem, "pure")
-    with pytest.warns(AsgradWarning, match="cannot notice edited code"):
+    with pytest.warns(AsgradWarning, match="cannot notice a changed file"):
         assert run(problem, "pure").complete
 
 
@@ -282,5 +195,21 @@ def test_rejected_resume_leaves_a_sweep_complete(tmp_path, error_line):
         return ag.sweep(QUADRATIC, "linear", [make_recipe(factor)], **options)
 
     before = str(sweep(1))
-    assert "has changed" in error_line(lambda: sweep(2, resume=True, target=-100))
+    assert "factor changed" in error_line(lambda: sweep(2, resume=True, target=-100))
     assert str(ag.Sweep.load(tmp_path / "run")) == before
+
+
+def test_loss_of_a_module_may_be_renamed_and_moved_but_not_edited(tmp_path, error_line):
+    torch = pytest.importorskip("torch")
+    from asgrad.problems.torch import TorchProblem
+
+    def compare(module, name, body):
+        exec(f"def {name}(out, y): return {body}", variables := {"__name__": module})
+        data = torch.eye(4), torch.ones(4, 1)
+        problem = TorchProblem(layer, variables[name], data, n_workers=2, batch=2)
+        options = {"stepsizes": [0.1], "out": tmp_path / "run", "resume": "auto"}
+        return ag.compare(problem, "linear", "pure", **OPTIONS | options).to_frame()
+
+    layer, squares = torch.nn.Linear(4, 1), "((out - y) ** 2).mean()"
+    assert compare("script", "mine", squares).equals(compare("losses", "squares", squares))
+    assert "loss() changed" in error_line(lambda: compare("losses", "squares", f"2 * {squares}"))

@@ -46,10 +46,10 @@ def stop_after(n_pieces, run, monkeypatch):
     """Call `run`, and interrupt it when it saves more than `n_pieces` replays."""
     saved, save = [], ComparisonWriter.save_piece
 
-    def save_or_stop(writer, key, result):
+    def save_or_stop(writer, key, result, method):
         if len(saved) == n_pieces:
             raise SystemExit
-        save(writer, key, result)
+        save(writer, key, result, method)
         if not key.method.endswith("/start"):  # the same replay computes it
             saved.append(key)
 

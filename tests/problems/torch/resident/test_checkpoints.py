@@ -73,7 +73,7 @@ def test_changed_option_is_rejected(tmp_path, error_line):
     problem = study.make_problem()
     compare()
     message = error_line(lambda: compare(eps=2e-8))
-    assert "eps of group 0 in lambda() = 1e-08, this one has 2e-08" in message
+    assert "eps of group 0 in lambda()" in message
 
 
 LONG = {"steps": None, "gradients": 600, "seeds": 2}

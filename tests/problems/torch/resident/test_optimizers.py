@@ -240,7 +240,7 @@ def test_comparison_uses_names_and_resumes(problem, tmp_path):
     def adamw(module, lr):
         return torch.optim.AdamW(module.parameters(), lr)
 
-    with pytest.raises(ag.AsgradError, match=r"adamw\(\).* has changed"):
+    with pytest.raises(ag.AsgradError, match=r"adamw\(\).* changed, which affects DDP, Ours"):
         compare(
             problem, make_methods(adamw), stepsizes=stepsizes, out=tmp_path / "run", resume=True
         )

@@ -1,58 +1,70 @@
-"""A digest of the user's code that an object can reach, with the plain values that it reads.
+"""A digest of the user's code that an object can reach, with the values that it reads.
 
-It covers instructions, so comments, docstrings and line numbers do not count. A member of a user's
-class, object or module counts if that code names it, or if a library's base class declares it.
-Installed libraries, files and the insides of large arrays are not covered.
-
-A digest never decides a result: a difference only makes resuming repeat a run.
+Its entries are named as in that code: "Outer.direction()", "config['decay']" or "args.seed". A
+member of a user's class, object or module counts if the code names it, or if a library's base
+class declares it. `docs/reference/studies.md` lists what a digest cannot see.
 """
 
 from __future__ import annotations
 
-import dis
-import os
+import io
+import pickle
 import sys
-from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping
+from argparse import Namespace
+from collections import ChainMap, OrderedDict, UserDict, defaultdict, deque
 from contextlib import suppress
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from hashlib import sha256
-from itertools import islice, zip_longest
+from importlib.util import find_spec
+from itertools import groupby
 from numbers import Number
 from pathlib import PurePath
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 
+from asgrad._base.catalog import PLUGIN_CLASSES
 from asgrad._base.component import RUNS
-from asgrad._base.contents import summarize
 from asgrad._base.run_copies import is_installed
+from asgrad.experiments.comparison.running.instructions import list_instructions
 
-CODE = "the code of "
-"""Begins the name of the entry of a function, or of a member of a class."""
 _PLAIN = Number | str | bytes | range | slice | Enum | PurePath | np.generic | None
-_MAX_ITEMS = 256  # that are read of a tensor, or of a container of objects
-_MAX_NAMED_KEYS = 64  # of a dictionary whose values get entries of their own
+_DICTS = dict | UserDict | ChainMap | MappingProxyType  # another mapping may load its values
+_SEQUENCES = list | tuple | set | frozenset | deque
+_MAX_ITEMS = 1000  # that are read of a long container, or of a large array
+_MAX_WHOLE = 100_000  # elements of an array that is read whole, unless it is an item
 _READS_ALL = {"asdict", "astuple", "getattr", "vars", "__dict__"}
 _UNREACHED = "__annotate", "__repr__", "__str__", "__eq__", "__hash__"
 _GENERATED = "__create_fn__"  # a method of a dataclass, which names even the unread fields
-_WRAPPERS = MethodType | partial | property | staticmethod | classmethod
+_WRAPPERS = MethodType | partial | property | cached_property | staticmethod | classmethod
 _WRAPPED = "__func__", "__self__", "func", "args", "keywords", "fget"
 
 
 def digest_code(root: object) -> dict[str, str]:
     """Return a hash for each of the user's functions and values that `root` can reach, by name."""
-    search = _Search()
+    search, digest = _Search(), {}
     search.describe(root, "")
-    while search.follow_named():
+    if graph := getattr(getattr(root, "method", None), "graph", None):  # held only by its name
+        plugins = PLUGIN_CLASSES.get("asgrad.graphs", {})
+        search.describe([cls for name, cls in plugins.items() if name in str(graph)], "")
+    while search.follow_members():
         pass
-    return {name: _hash(sorted(texts)) for name, texts in sorted(search.texts.items())}
+    hashes = sorted((name, _hash(sorted(texts))) for name, texts in search.texts.items())
+    for variable, group in groupby(hashes, lambda entry: entry[0].partition("[")[0]):
+        entries = dict(group)
+        digest |= entries if len(entries) <= _MAX_ITEMS else {variable: _hash(entries)}
+    return digest
 
 
 def _hash(value: object) -> str:
-    return sha256(repr(value).encode()).hexdigest()[:12]
+    return sha256(value if isinstance(value, bytes) else repr(value).encode()).hexdigest()[:12]
+
+
+def _sample(size: int, limit: int) -> np.ndarray:
+    """Return all indices up to a `size` of `limit`, and else evenly spaced ones with both ends."""
+    return np.arange(size) if size <= limit else np.linspace(0, size - 1, _MAX_ITEMS).astype(int)
 
 
 class _Search:
@@ -61,18 +73,21 @@ class _Search:
     def __init__(self) -> None:
         self.texts: dict[str, set[str]] = defaultdict(set)
         """Sets, so that further copies of an object change nothing."""
-        self._seen: dict[int, object] = {}
+        self._seen: dict[int, tuple[str, object]] = {}
         self._open: set[int] = set()
+        self._globals: set[tuple[str, int]] = set()
         self._names: set[str] = set()
         self._members: list[tuple[str, str, object]] = []
         """The owner, name and value of the members that no code has named so far."""
+        self._for_libraries: list[object] = []
+        """Those of them that the code of a library's base class may call."""
 
     def record(self, name: str, value: object) -> None:
         text = self.describe(value, name)
         if name:
             self.texts[name].add(text)
 
-    def follow_named(self) -> bool:
+    def follow_members(self) -> bool:
         """Record the members that the code has named by now; return True if there were any."""
         members, self._members = self._members, []
         reads_all, n_named = self._names & _READS_ALL, 0
@@ -82,7 +97,12 @@ class _Search:
                 n_named += 1
             else:
                 self._members.append((owner, name, value))
-        return n_named > 0
+        if n_named:
+            return True
+        others, self._for_libraries = self._for_libraries, []  # last, so that names take precedence
+        for value in others:
+            self.describe(value, "")
+        return bool(others)
 
     def describe(self, value: Any, name: str) -> str:
         """Return a text that is equal in all processes, and record what `value` refers to."""
@@ -98,115 +118,176 @@ class _Search:
         return ""
 
     def _describe(self, value: Any, name: str) -> str:
-        if isinstance(value, Mapping | list | tuple) and _is_own(type(value)):
-            self._search_once(value, name)
-        if isinstance(value, Mapping if name else dict) and value is not os.environ:
-            if len(value) > _MAX_NAMED_KEYS:
-                return self.describe([list(value), list(value.values())], name)
-            for key, item in list(value.items()):
-                self.record(name and f"{name}[{self.describe(key, name)}]", item)
-            value = list(value)
-        if isinstance(value, list | tuple | set | frozenset | deque):
-            kinds = set(map(type, value))
-            if isinstance(value, list | tuple) and all(issubclass(k, _PLAIN) for k in kinds):
-                return name and _hash(list(value))
-            items = list(islice(value, _MAX_ITEMS))
-            texts = [self.describe(item, name) for item in items]
-            if name and len(kinds) == 1 < len(items):  # their entries are shared, and have no order
-                texts += [_hash(_list_plain_members(item)) for item in items]
-            return f"{len(value)} {sorted(texts) if isinstance(value, set | frozenset) else texts}"
-        if isinstance(value, np.ndarray):
-            return "" if not name or value.dtype.hasobject else _hash(summarize(value))
-        if hasattr(type(value), "__torch_function__"):
-            return name and _hash(value.flatten()[:: 1 + value.numel() // _MAX_ITEMS].tolist())
+        if isinstance(value, _DICTS | _SEQUENCES):
+            if _is_own(type(value)):
+                self._search_once(value, name)
+            describe = self._describe_dict if isinstance(value, _DICTS) else self._describe_items
+            return describe(value, name)
+        if _is_array(value):
+            return name and f"{value.dtype} {tuple(value.shape)} {self._read_array(value, name)}"
+        if isinstance(value, partial) and isinstance(value.func, FunctionType):
+            name = name or (value.func.__name__ if _is_own(value.func) else "")
         if isinstance(value, _WRAPPERS):
-            return self.describe([getattr(value, part, None) for part in _WRAPPED], name)
+            return str([self.describe(getattr(value, part, None), name) for part in _WRAPPED])
         return self._search_once(value, name)
 
-    def _search_once(self, value: Any, name: str) -> str:
+    def _describe_dict(self, value: Any, name: str) -> str:
+        if not name:
+            return self._describe_items(list(value.values()), "")
+        items = [(self.describe(key, name), item) for key, item in list(value.items())]
+        # If a dictionary of strings is built from a set, its order differs between processes.
+        is_ordered = isinstance(value, OrderedDict) or all(isinstance(k, Number) for k in value)
+        if not is_ordered:
+            items.sort(key=lambda item: item[0])
+        keys = [key for key, _ in items]
+        if len(items) > _MAX_ITEMS:
+            return _hash(keys) + self._describe_items([item for _, item in items], name)
+        for key, item in items:
+            self.record(f"{name}[{key}]", item)
+        default = self.describe(getattr(value, "default_factory", None), name)
+        return default + (_hash(keys) if is_ordered and len(keys) > 1 else "")
+
+    def _describe_items(self, value: Any, name: str) -> str:
+        if isinstance(value, set | frozenset):
+            return _hash(sorted(self.describe(item, name and f"{name}[]") for item in value))
+        items = list(value)
+        if all(issubclass(kind, _PLAIN) for kind in set(map(type, items))):
+            return name and _hash(items)
+        indices = _sample(len(items), _MAX_ITEMS)
+        indices = indices if name else indices[:: 1 + len(indices) // 100]
+        texts = [self.describe(items[i], name and f"{name}[{i}]") for i in indices]
+        return _hash([len(items), texts])
+
+    def _read_array(self, value: Any, name: str) -> str:
+        """Return a hash of the elements, without flattening, which would copy a strided view."""
+        limit = _MAX_ITEMS if "[" in name else _MAX_WHOLE
+        if isinstance(value, np.ndarray):
+            part = np.asarray(value).flat[_sample(value.size, limit)]
+            return self.describe([*part], name) if part.dtype.hasobject else _hash(part.tobytes())
+        torch = sys.modules["torch"]
+        indices = torch.as_tensor(_sample(value.numel(), limit), device=value.device)
+        return _hash(value.detach().take(indices).cpu().view(torch.uint8).numpy().tobytes())
+
+    def _search_once(self, value: Any, name: str, title: str = "") -> str:
         """Search a definition or an object, and return the text that stands for it."""
         is_definition = isinstance(value, type | FunctionType | ModuleType)
         definition = value if is_definition else type(value)
-        title = getattr(definition, "__qualname__", definition.__name__).replace("<locals>.", "")
+        title = title or getattr(definition, "__qualname__", definition.__name__)
+        title = name if name and title.endswith("<lambda>") else title.replace("<locals>.", "")
+        is_own = _is_own(definition) or definition in (Namespace, SimpleNamespace)
+        if not (is_definition or is_own):
+            return title + self._search_library_object(value, name)
         if id(value) not in self._seen:
-            self._seen[id(value)] = value
+            owner = title if isinstance(value, type) else name or title
+            self._seen[id(value)] = owner, value
             if isinstance(value, FunctionType):
-                self._search_function(value, title)
-            else:
-                self._search_members(value, definition, title)
-        if name and not is_definition:
-            if definition.__module__.startswith("asgrad.methods"):  # such as a schedule
-                return title + _hash(_list_plain_members(value))
-            if callable(value) and not _is_own(definition):  # such as a function of NumPy
-                return f"{title} {getattr(value, '__name__', '')}"
-        return title
+                self._search_function(value, title, owner)
+            elif is_own:
+                self._search_members(value, definition, owner)
+        return f"{title} {self._seen[id(value)][0] if is_own else ''}"
 
-    def _search_function(self, function: FunctionType, title: str) -> None:
+    def _search_function(self, function: FunctionType, title: str, owner: str) -> None:
         code, is_own = function.__code__, _is_own(function)
-        variables = {}
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # the variable is not bound yet
-                variables[name] = cell.cell_contents
-        if is_own:
-            instructions = list(_list_instructions(code))
-            self.texts[CODE + title].add(repr(instructions))
-            for operation, name in instructions:
-                if operation.startswith(("LOAD_", "IMPORT_")) and "FAST" not in operation:
-                    self._names.add(name)
-                if operation in ("LOAD_GLOBAL", "LOAD_NAME") and name in function.__globals__:
-                    variables[name] = function.__globals__[name]
-                elif operation == "IMPORT_NAME":
-                    self.describe(sys.modules.get(name), "")
-            variables["the defaults"] = function.__defaults__, function.__kwdefaults__
-            self._members += [(title, *item) for item in vars(function).items()]
-        for name, value in variables.items():  # a library's function may wrap the user's
-            self.record(f"{name} in {title}" * is_own, value)
-
-    def _search_members(self, value: Any, definition: Any, title: str) -> None:
-        members = {n: x for n, x in getattr(value, "__dict__", {}).items() if n != RUNS}
-        package = str(getattr(definition, "__module__", title)).partition(".")[0]
-        is_layer = "_modules" in members  # a PyTorch module, whose options are its attributes
-        if not (_is_own(definition) or package in ("argparse", "types")):
-            is_searched = is_layer or package in ("asgrad", "torch", "functools")
-            for name, member in members.items() if value is not definition else ():
-                if is_searched or name == "__wrapped__":
-                    is_option = is_layer and isinstance(member, _PLAIN) and name[0] != "_"
-                    self.record(f"{title}.{name}" * (is_option and name != "training"), member)
+                # A library's function may wrap the user's.
+                self.record(f"{owner}.{name}" if is_own else "", cell.cell_contents)
+        if not is_own:
             return
+        instructions = list_instructions(code)
+        self.texts[f"{title}()"].add(repr(instructions))
+        for index, (operation, name) in enumerate(instructions):
+            if operation.startswith(("LOAD_", "IMPORT_")) and isinstance(name, str):
+                self._names.add(name)
+            if operation in ("LOAD_GLOBAL", "LOAD_NAME") and name in function.__globals__:
+                if (key := (name, id(function.__globals__))) not in self._globals:
+                    self._globals.add(key)
+                    self.record(name, function.__globals__[name])
+            elif operation == "IMPORT_NAME":
+                (_, level), (_, names) = instructions[index - 2 : index]
+                with suppress(Exception):  # the run reports it, if it gets there
+                    if level or _is_own_package(name.partition(".")[0], is_imported=False):
+                        self.describe(__import__(name, function.__globals__, {}, names, level), "")
+        if function.__defaults__ or function.__kwdefaults__:
+            self.record(f"{owner}.defaults", (function.__defaults__, function.__kwdefaults__))
+        self._members += [(owner, *item) for item in vars(function).items()]
+
+    def _search_members(self, value: Any, definition: Any, owner: str) -> None:
+        members = _list_members(value)
         bases = getattr(definition, "__mro__", ())
         self.describe(bases, "")
-        if value is definition:
-            self.texts[title].add(self.describe(bases, title))
-            title = CODE * isinstance(value, type) + title  # an added member may override another
-            for name, field in members.get("__dataclass_fields__", {}).items():
-                self._members.append((title, name, [field.default, field.default_factory]))
-        else:
+        if value is not definition:
             members |= {n: getattr(value, n, None) for n in getattr(definition, "__slots__", ())}
-            # A new entry counts as set lazily, so a value that can be overridden needs its own.
-            for base in filter(_is_own, bases):
-                members = {n: x for n, x in vars(base).items() if _is_value(n, x)} | members
+        elif bases:
+            self.texts[owner].add(str([base.__name__ for base in definition.__bases__]))
+            for name, field in members.get("__dataclass_fields__", {}).items():
+                self._members.append((owner, name, [field.default, field.default_factory]))
+        libraries = [base for base in bases if not _is_own(base)]
         for name, member in members.items():
-            is_hook = any(hasattr(base, name) for base in bases if not _is_own(base))
             if name.startswith("__"):
                 is_reached = isinstance(member, FunctionType) and not name.startswith(_UNREACHED)
                 if is_reached and not member.__code__.co_qualname.startswith(_GENERATED):
                     self.describe(member, "")
-            elif is_hook and name[0] != "_" and name != "training":
-                self.record(f"{title}.{name}", member)
+            elif name[0] != "_" and any(hasattr(base, name) for base in libraries):
+                self.record(f"{owner}.{name}", member)
             else:
-                self._members.append((title, name, member))
-                if value is not definition and not all(map(_is_own, bases[:-1])):
-                    self.describe(member, "")  # the library's code may call it
+                self._members.append((owner, name, member))
+                if value is not definition and len(libraries) > 1:
+                    self._for_libraries.append(member)
+
+    def _search_library_object(self, value: Any, name: str) -> str:
+        """Search it for the user's code. If that code names it, return a hash of its state."""
+        members, module = _list_members(value), type(value).__module__
+        if "__wrapped__" in members:  # such as a cached or a compiled function
+            return self.describe(members["__wrapped__"], name)
+        package, is_layer = module.partition(".")[0], "_modules" in members
+        if name and package not in ("asgrad", "os"):  # `os.environ` differs between all jobs
+            with suppress(Exception):  # it is large, or holds a resource such as a file or a lock
+                (pickler := _StatePickler(self, name)).dump(value)
+                return _hash(pickler.file.getvalue())
+        options = {key: x for key, x in members.items() if isinstance(x, _PLAIN) and key[0] != "_"}
+        if (package in ("asgrad", "torch") or is_layer) and id(value) not in self._seen:
+            self._seen[id(value)] = "", value
+            for key, member in (members.get("_functions", {}) | members).items():
+                has_role = module.startswith("asgrad.problems") and key != "function"
+                if has_role and isinstance(member, FunctionType):
+                    self._search_once(member, "", key.lstrip("_"))  # so that it may be renamed
+                else:
+                    is_option = is_layer and key in options
+                    self.record(f"{type(value).__name__}.{key}" if is_option else "", member)
+        return _hash(options) if name and package == "asgrad" else ""  # such as a schedule
 
 
-def _is_value(name: str, member: object) -> bool:
-    """Return True if a member of a class is a default for its objects, and not a descriptor."""
-    return not (name.startswith(("__", "_abc_")) or hasattr(type(member), "__get__"))
+class _StatePickler(pickle.Pickler):
+    """Writes a small object of a library. Code, sets and arrays have no cheap and stable pickle."""
+
+    def __init__(self, search: _Search, name: str):
+        self.file, self._search, self._name, self._n_items = io.BytesIO(), search, name, 0
+        super().__init__(self.file, protocol=5)
+
+    def persistent_id(self, item: Any) -> str | None:
+        self._n_items += 1
+        is_buffer = isinstance(item, pickle.PickleBuffer | bytes)
+        if self._n_items > 10 * _MAX_ITEMS or (is_buffer and memoryview(item).nbytes > _MAX_WHOLE):
+            raise pickle.PicklingError
+        is_described = isinstance(item, _PLAIN | set | frozenset | type | FunctionType | ModuleType)
+        if is_described or _is_array(item) or _is_own(type(item)):
+            return self._search.describe(item, self._name)
+        return None
 
 
-def _list_plain_members(value: Any) -> list[object]:
-    members = value if isinstance(value, dict) else getattr(value, "__dict__", {})
-    return [x for name, x in members.items() if isinstance(x, _PLAIN) and str(name)[:1] != "_"]
+def _is_array(value: object) -> bool:
+    return isinstance(value, np.ndarray) or hasattr(type(value), "__torch_function__")
+
+
+def _list_members(value: object) -> dict[str, Any]:
+    """Return the attributes of `value`, without those that depend on its earlier use."""
+    return {
+        name: member
+        for name, member in getattr(value, "__dict__", {}).items()
+        if name not in (RUNS, "training" if hasattr(value, "_modules") else "")
+        and not isinstance(getattr(type(value), name, None), cached_property)
+    }
 
 
 def _is_own(definition: Any) -> bool:
@@ -215,21 +296,14 @@ def _is_own(definition: Any) -> bool:
         module = definition.__globals__.get("__name__")
     else:
         module = definition.__module__ if isinstance(definition, type) else definition.__name__
-    package = str(module).partition(".")[0]
-    is_library = package in sys.stdlib_module_names - {"abc"} or is_installed(package)
-    # A call of `type` gives a subclass of an abstract class the module "abc".
-    is_abc = package == "abc" and definition.__name__ in ("abc", *dir(sys.modules["abc"]))
-    return not (is_library or is_abc or package == "asgrad")
+    if module == "abc":  # a call of `type` gives a subclass of an abstract class this module
+        return definition.__name__ not in ("abc", *dir(sys.modules["abc"]))
+    return _is_own_package(str(module).partition(".")[0])
 
 
-def _list_instructions(code: CodeType) -> Iterator[tuple[str, str]]:
-    """Yield the operations and arguments of `code` and of the functions within it."""
-    instructions = list(dis.get_instructions(code))
-    for each, following in zip_longest(instructions, instructions[1:]):
-        if following and following.argval in ("__firstlineno__", "__doc__"):  # in a class body
-            continue
-        if isinstance(value := each.argval, CodeType):
-            yield from _list_instructions(value)
-        elif each.opname != "NOP":
-            value = sorted(map(repr, value)) if isinstance(value, frozenset) else value
-            yield each.opname, str(value)
+def _is_own_package(package: str, is_imported: bool = True) -> bool:
+    if package in sys.stdlib_module_names or package == "asgrad":
+        return False
+    if is_imported or package in sys.modules:
+        return not is_installed(package)
+    return "-packages" not in str(find_spec(package))

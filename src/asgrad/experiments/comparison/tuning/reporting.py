@@ -55,7 +55,7 @@ def report(session: Session, findings: Findings, given: Recipe, search: MethodSe
     stepsizes = unite_stepsizes(
         [np.array([search.best.stepsize]), listed[:0] if plan.is_short else listed]
     )
-    requests = [_request(session, findings, recipe, seed, stepsizes) for seed in plan.seeds]
+    requests = [_request(session, findings, given.label, recipe, s, stepsizes) for s in plan.seeds]
     tuned = findings.tuned[given.label] = TunedMethod(recipe, settings, search.trials, requests)
     yield [_measure(session, findings, tuned, request) for request in requests]
     findings.reported[given.label] = ReportedRuns(
@@ -125,7 +125,7 @@ def run_needed(session: Session, findings: Findings, needed: Sequence[NeededRun]
     def take(waiting: Iterator[NeededRun]) -> Search:
         for method, seed, stepsizes in waiting:
             tuned = findings.tuned[method]
-            request = _request(session, findings, tuned.recipe, seed, np.array(stepsizes))
+            request = _request(session, findings, method, tuned.recipe, seed, np.array(stepsizes))
             tuned.follow_up_keys.add(request.key)
             yield [_measure(session, findings, tuned, request)]
 
@@ -150,20 +150,22 @@ def extend_misses(
                 trace = session.simulator.get(key.scenario, tuned.recipe, seed, horizon)
                 tuned.has_ended_schedule = is_decay(tuned.recipe.schedule)
                 tuned.follow_up_keys.add(key)
-                requests.append(ReplayChunk(key, trace, tuned.recipe, seed, stepsizes, horizon))
+                request = ReplayChunk(key, trace, tuned.recipe, seed, stepsizes, horizon)
+                requests.append(request._replace(method=outcome.method))
     return requests
 
 
 def _request(
-    session: Session, findings: Findings, recipe: Recipe, seed: int, stepsizes: np.ndarray
-) -> ReplayChunk:
-    """Return the request to run a tuned `recipe` on a reporting seed."""
+    session: Session, findings: Findings, method: str, recipe: Recipe, seed: int,
+    stepsizes: np.ndarray,
+) -> ReplayChunk:  # fmt: skip
+    """Return the request to run the tuned `recipe` of `method` on a reporting seed."""
     key, horizon = Key(findings.scenario.name, recipe.label, seed), session.plan.horizon
     if key in session.traces:
         trace = check_messages(recipe, session.traces[key])
     else:  # a setting that dropped no message in tuning may still drop one on a few other seeds
         trace = session.simulator.get_unchecked(key.scenario, recipe, seed, horizon)
-    return ReplayChunk(key, trace, recipe, seed, stepsizes, horizon)
+    return ReplayChunk(key, trace, recipe, seed, stepsizes, horizon, method=method)
 
 
 def _measure(
