@@ -40,7 +40,8 @@ def test_resuming_requires_the_original_file(command, options, tmp_path):
     before, refused = read_files(), call(0.25, "--resume run")
     assert refused.returncode == 2
     cause = "mine.py has changed since the run" if command == "train" else "Scaled.arrive() changed"
-    assert f"cannot resume run: {cause}" in refused.stderr.splitlines()[-1]
+    (line,) = refused.stderr.splitlines()
+    assert f"cannot resume run: {cause}" in line
     assert read_files() == before
     assert call(0.5, "--resume run").returncode == 0
     if command != "train":

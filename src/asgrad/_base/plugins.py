@@ -23,6 +23,8 @@ _LOADED: dict[str, str] = {}
 """The SHA-256 of each loaded plugin file, by path."""
 _MISSING: list[str] = []
 """The plugin files that the most recently read run used, but that are not loaded."""
+RESUMED_FILES: list[dict[str, str]] = []
+"""The `plugin_files` of a resumed run that compares their code itself, and needs no warning."""
 
 
 def load_plugin(path: str | Path) -> None:
@@ -129,7 +131,8 @@ def check_plugin_files(files: dict[str, str]) -> None:
     current = _find_loaded(files)
     missing = [path for path, digest in current.items() if digest is None]
     _MISSING[:] = [path if os.path.exists(path) else Path(path).name for path in missing]
-    for name in list_changed_plugins(files):
+    is_compared = any({*files.values()} == {*each.values()} for each in RESUMED_FILES)
+    for name in () if is_compared else list_changed_plugins(files):
         message = f"{name} has changed since the run; results may differ."
         warnings.warn(message, AsgradWarning, stacklevel=2)
 
