@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-import numpy as np
-
 from asgrad.times.base import Clock
 from asgrad.times.conditions import Condition
 
@@ -31,5 +29,4 @@ class Differences(Condition):
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
         """Return `clock` with these sizes."""
-        whole = max(clock.whole_model, self.first)
-        return clock._replace(downloads=np.array([self.first, whole, *self.sizes]))
+        return clock._replace(differences=(self.first, *self.sizes))

@@ -1076,6 +1076,78 @@ def test_missing_ray_error_gives_install_command(monkeypatch):
         ag.train(Faulty(), ag.methods.Pure(), 0.1, steps=5, workers=ag.Ray())
 
 
+class Hinted(ag.Learner):
+    """Its answer has a further array."""
+
+    sent = ("hint",)
+
+    def compute(self, job):
+        y = job.train(job.y, job.early)
+        job.y = job.train((y + job.x) / 2 + job.hint, job.work - job.early)
+        job.send(job.x - job.y)
+
+    def direction(self, server, total):
+        server.hint = 0.1 * total
+        return total
+
+
+@pytest.mark.parametrize(
+    ("recipe", "down", "up"),
+    [
+        ("streaming-diloco", 16, 16),
+        ("streaming-diloco+int8+download:int2z", 1, 4),
+        ("diloco+download:int2z", 2, 32),
+        ("pure+bf16+download", 3 * 8, 16),
+        ((Hinted(n=2, overlap=1), "download"), 8 + 32, 32),
+    ],
+    ids=str,
+)
+def test_ray_sends_the_simulated_bits_per_parameter(fake, monkeypatch, recipe, down, up):
+    compute, sizes = WorkerActor.compute, []
+
+    def count_bytes(self, *arguments):
+        reply = compute(self, *arguments)
+        sizes.append([len(pickle.dumps(each)) for each in (arguments, reply)])
+        return reply
+
+    monkeypatch.setattr(WorkerActor, "compute", count_bytes)
+    problem = ag.problems.Tridiagonal(16 * 1024, n_workers=3)
+    run = ag.train(problem, recipe, 0.1, workers=ag.Ray(), steps=24, dtype="float32")
+    bits = 8 * np.mean(sizes[-12:], axis=0) / problem.dim
+    assert (bits < 1.2 * np.array([down, up])).all()
+    replayed = ag.replay(run.trace, problem, 0.1, dtype="float32", evaluations=0)
+    np.testing.assert_array_equal(run.model, replayed.models[:, 0])
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        "decoupled+int8+download",
+        "streaming-diloco:local_steps=4+int8+download",
+        ("m-sync:m=2", Hinted(n=3, overlap=2, optimizer="adam"), "download"),
+    ],
+    ids=["decoupled", "streaming", "canceled"],
+)
+def test_learners_overlap_and_replay_after_failures(real, recipe, tmp_path):
+    if real is ag.Threads:
+        faults = {(1, draw): "raise" for draw in (6, 7, 8)}
+    else:
+        faults = {(1, draw): "die" for draw in (6, 7, 8)}
+    problem, checkpoints = Faulty(faults, always={2: 0.004}), ag.Checkpoints(tmp_path / "run")
+    for steps in (12, 20):
+        options = {"steps": steps, "checkpoints": checkpoints, "resume": steps > 12}
+        run = ag.train(problem, recipe, 0.5, workers=real(restarts=9), **options)
+    assert run.trace.n_steps >= 20
+    assert run.trace.jobs.early.any()
+    replayed = ag.replay(run.trace, Faulty(), 0.5, evaluations=0)
+    np.testing.assert_array_equal(run.model, replayed.models[:, 0])
+    if not isinstance(recipe, tuple):  # canceled jobs hide their times
+        run.trace.save(tmp_path / "trace")
+        times = ag.times.FromRun(str(tmp_path / "trace")).measured()
+        assert np.median(times[2]) >= 0.005
+
+
 @pytest.mark.long
 def test_ray_workers_deliver_compressed_fragments(real_ray):
     problem = ag.problems.Quadratic(np.linspace(0.1, 1.0, 12), n_workers=2, noise=0.3)

@@ -143,5 +143,11 @@ MIGRATIONS: dict[int, tuple[int, Callable[[dict[str, Any]], dict[str, Any]]]] = 
     7: (8, _from_v7),
     8: (9, _from_v8),
     9: (10, _from_v9),
+    10: (11, dict),
 }
-"""Version 7 may have sampled workers, which a reader of version 6 would take from a queue."""
+"""Version 7 may have sampled workers, which a reader of version 6 would take from a queue.
+
+Version 11 may end a learner's state with the position of its early steps, for which zeros mean
+unknown. It also adds deques, NumPy numbers and nested schedulers to an optimizer's state, and the
+last model of each virtual worker with a compressed download.
+"""

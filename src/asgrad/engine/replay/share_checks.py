@@ -24,10 +24,11 @@ class _ShareMeter:
     def find_excess(self, vector: Any) -> float:
         """Return the share of nonzero values in `vector` if it is too large, and otherwise 0."""
         dim, count = len(vector), int((abs(vector) > 0).sum())
-        paid = _TOLERANCE * self._share * dim
-        noise = math.sqrt(2 * _LOG_ODDS * self._share * dim) + 2 * _LOG_ODDS / 3  # Bernstein
-        self._unpaid += (count - paid) / dim
-        return count / dim if count > paid + noise or self._unpaid > _MAX_UNPAID_MODELS else 0.0
+        mean = self._share * dim
+        noise = math.sqrt(2 * _LOG_ODDS * mean * (1 - self._share)) + 2 * _LOG_ODDS / 3  # Bernstein
+        self._unpaid += (count - _TOLERANCE * mean) / dim
+        is_large = count > max(_TOLERANCE * mean, mean + noise)
+        return count / dim if is_large or self._unpaid > _MAX_UNPAID_MODELS else 0.0
 
 
 class UploadCheck:

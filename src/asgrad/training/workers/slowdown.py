@@ -87,7 +87,7 @@ class SleepSchedule:
         The sampled sleep counts `n_sleeps` times.
         """
         pause, sleep = (self._slowdown[worker] - 1.0) * duration, self._sleep
-        if sleep is None:
+        if sleep is None or n_sleeps == 0:
             return min(pause, MAX_WAIT)
         extra = sleep.seconds(sleep.scales, sleep.shape, sleep.key, worker, draw, start)
         name = f"the time of worker {worker} for draw {draw}"

@@ -76,8 +76,9 @@ class Download:
     is the model that is evaluated and returned.
 
     A recipe can have this part in addition to any encoders, which compress the upload. It needs a
-    parameter server, and no theorem in `asgrad.theory` covers it. A simulated link counts one
-    payload per job, although a worker that has missed several steps would need more.
+    parameter server, and no theorem in `asgrad.theory` covers it. A worker receives one payload
+    for each step that it lacks, or else the uncompressed model if that is smaller. Its first model
+    is uncompressed too, but a simulated link counts one payload for it.
 
     Examples
     --------
