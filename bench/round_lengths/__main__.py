@@ -3,9 +3,10 @@
 Usage: python -m bench.round_lengths OUT [--first 2000] [--count 12]
 
 Each number draws a setting (`settings.py`). For each method, `compare` tunes the rates and the
-momentum in 20 runs, at the derived length and at an eighth to eight times it, with equal steps and
-with steps that follow the speeds. The range grows while the best length is at its edge. Four seeds
-choose a length, and four others give its time to the target, so a ratio can be below 1.
+momentum in 20 runs, at a quarter of the derived length to four times it. Around the best length,
+it tries both equal steps and steps that follow the speeds. The range grows while the best length is
+at its edge. Four seeds choose a length, and four others give its time to the target, so a ratio can
+be below 1.
 
 - "derived" is the length of `tuning_runs`. "neighbors" is the best of half, it and double, at
   which the default search starts.

@@ -53,10 +53,11 @@ class LengthSearch:
         neighbors = [(math.ceil(length / 2), is_paced), self._derived, (2 * length, is_paced)]
         near = self._choose(neighbors)
         longest = self._setting.goal["until_time"] / _MIN_ROUNDS
-        lengths = {math.ceil(length * 2.0**power) for power in range(-3, 4)}
-        pacings = (False, True) if self._may_pace else (False,)
-        grid = [(n, each) for n in sorted(lengths) if n <= longest for each in pacings]
-        best = self._choose([*neighbors, *grid])
+        lengths = {math.ceil(length * 2.0**power) for power in range(-2, 3)}
+        best = self._choose([*neighbors, *((n, is_paced) for n in sorted(lengths) if n <= longest)])
+        if self._may_pace:
+            others = [(math.ceil(best[0] * factor), not is_paced) for factor in (0.5, 1, 2)]
+            best = self._choose([best, *others])
         while (beyond := self._choose([best, *self._list_beyond(best, longest)])) != best:
             best = beyond
         chosen = {"derived": self._derived, "neighbors": near, "best": best}
@@ -68,7 +69,7 @@ class LengthSearch:
     def _list_beyond(self, length: tuple[int, bool], longest: float) -> list[tuple[int, bool]]:
         """Return a shorter or a longer length if `length` is at that edge of the tried ones."""
         n, is_paced = length
-        tried = [other for other, _ in self._times]
+        tried = [other for other, pacing in self._times if pacing == is_paced]
         shorter = [(math.ceil(n / 2), is_paced)] if n == min(tried) else []
         return shorter + ([(2 * n, is_paced)] if n == max(tried) and 2 * n <= longest else [])
 

@@ -9,7 +9,7 @@ import numpy as np
 import asgrad as ag
 
 WORKERS = "equal", "stragglers", "spread", "noisy"
-_TARGETS = {"iid": 0.35, "dirichlet": 0.5}  # training losses; the initial one is about 2.3
+_TARGETS = {"iid": 0.3, "dirichlet": 0.4}  # training losses; the initial one is about 2.3
 
 
 class Setting(NamedTuple):
@@ -49,7 +49,7 @@ def draw_setting(number: int) -> Setting:
         bandwidth = 2 * size / (0.9 * exchange) * (n_workers if has_slow_server else 1)
         times += f"+links:latency={exchange / 20:.6g},bandwidth={bandwidth:.6g}"
         times += f",server_bandwidth={bandwidth:.6g}" if has_slow_server else ""
-    budget = 400 * float(seconds.max() if split == "dirichlet" else 1) + 50 * exchange
+    budget = (200 * float(seconds.max()) + 300 if split == "dirichlet" else 600) + 30 * exchange
     goal = {"metric": "loss", "target": _TARGETS[split], "until_time": budget}
     server = ", limited server" if has_slow_server and exchange else ""
     description = f"{n_workers} {kind} workers, {split}, c={exchange:g}{server}"
