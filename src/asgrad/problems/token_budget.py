@@ -11,13 +11,15 @@ from asgrad.errors import AsgradError, check_integer, short_repr
 _MAX_RATIO = 1.05  # between the estimates for several splits of one padded dataset
 
 
-def count_gradients(caller: str, problem: Any, tokens: int | None, gradients: Any) -> Any:
-    """Return the limit `gradients`, or else the fewest gradients that hold `tokens` tokens.
+def count_gradients(caller: str, problem: Any, tokens: float | None, gradients: Any) -> Any:
+    """Return the limit `gradients`, or else the fewest gradients that score `tokens` tokens.
 
     `problem` may map the names of scenarios to problems.
     """
     if tokens is None:
         return gradients
+    if isinstance(tokens, float) and tokens.is_integer():  # as in 1e6
+        tokens = int(tokens)
     tokens = check_integer(caller, "tokens", tokens, minimum=1)
     if gradients is not None:
         raise AsgradError(f"{caller}: give either tokens or gradients, got both.")

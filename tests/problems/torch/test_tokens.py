@@ -155,7 +155,7 @@ def test_windows_reject_options_that_do_not_apply(options):
 
 @pytest.mark.usefixtures("no_figures")
 def test_perplexity_against_tokens(tmp_path):
-    problem = build(TokenWindows(TEXT, 4), test=TokenWindows(TEXT[:50], 4))
+    problem = build(TokenWindows(TEXT[50:], 4), test=TokenWindows(TEXT[:50], 4))
     options = {"stepsizes": [0.5], "gradients": 7, "seeds": 1, "evaluations": 3, "out": tmp_path}
     plain = ag.compare(
         problem, "fixed:1,2", ["sync"], metric="test_loss", **options | {"out": None}

@@ -15,7 +15,7 @@ ray = pytest.importorskip("ray")
 
 from torch import nn  # noqa: E402
 
-from asgrad.problems.torch import TorchProblem  # noqa: E402
+from asgrad.problems.torch import TokenWindows, TorchProblem  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("Ray")]
 
@@ -90,3 +90,28 @@ def test_actors_open_their_own_datasets(tmp_path):
     elsewhere = [path for path in tmp_path.iterdir() if path.suffix != f".{os.getpid()}"]
     assert sorted(path.stem for path in elsewhere) == ["0", "1"]
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.05).models[:, 0], run.model)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")  # on importing the compiler
+def test_compiled_language_model_gets_its_augmented_labels():
+    class Bigram(nn.Embedding):
+        def forward(self, input_ids, labels):
+            return nn.functional.cross_entropy(super().forward(input_ids)[:, :-1].mT, labels[:, 1:])
+
+    def hide_threes(inputs, targets, rng):
+        return inputs, targets.masked_fill(targets == 3, -100)
+
+    torch.manual_seed(0)
+    model, text = Bigram(7, 7), torch.randint(7, (12,))
+    problem = TorchProblem(
+        model, lambda loss, _: loss, TokenWindows(text, 6), n_workers=1, batch=6, compile=True,
+        augment=hide_threes, likelihood=lambda loss, targets: (loss, targets[:, 1:].numel()),
+    )  # fmt: skip
+    run = ag.train(problem, "sync", 0.5, workers=ag.Ray(wait_timeout=600.0), steps=3)
+    rows, optimizer = text.unfold(0, 6, 1)[:-1], torch.optim.SGD(model.parameters(), 0.5)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(rows, rows.masked_fill(rows == 3, -100)).backward()
+        optimizer.step()
+    np.testing.assert_allclose(run.model, model.weight.detach().flatten(), atol=1e-6)

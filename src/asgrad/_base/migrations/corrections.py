@@ -36,6 +36,7 @@ CORRECTIONS = (
     Correction((0, 17), "local decay", "the local weight decay of unused parameters"),
     Correction((0, 17), "link size", "the times of compressed messages on links with a size"),
     Correction((0, 19), "padding", "the weights of accumulated minibatches with padding"),
+    Correction((0, 20), "augmented labels", "the labels that a module receives after augment"),
 )
 
 

@@ -14,7 +14,7 @@ AXIS_LABELS = {
     "times": "time (s)",
     "steps": "server step",
     "gradients": "gradients computed",
-    "tokens": "tokens",
+    "tokens": "scored tokens",
     "jobs": "client trips",
     "upload_bytes": "bytes uploaded by all workers",
 }

@@ -13,7 +13,6 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -22,6 +21,7 @@ from torch import Tensor
 
 from asgrad.problems.torch.data.batch import map_tensors
 from asgrad.problems.torch.targets import IGNORE_INDEX, get_logits
+from asgrad.problems.torch.trials import may_fail
 
 _N_TRIAL_LABELS = 256
 _N_CANDIDATES = 8  # of the smallest, of the largest and of the most frequent labels
@@ -51,7 +51,7 @@ class TokenRule(NamedTuple):
 
     def explains(self, outputs: Any, targets: Tensor, loss: Any) -> bool:
         """Return True if the loss scores the same labels of a batch as this rule."""
-        with suppress(Exception), torch.enable_grad():  # the loss may reject such outputs
+        with may_fail(), torch.enable_grad():  # if the loss rejects them, the accuracy is NaN
             raised = find_raised(outputs, targets, loss, [self.class_axis])[self.class_axis]
             return self.matches(raised, targets)
         return False
@@ -82,7 +82,7 @@ def infer_token_rule(
         return None
     if batch_targets.is_floating_point() or scores.numel() <= batch_targets.numel():
         return None
-    with suppress(Exception):  # the loss rejects such labels, or does not read the scores
+    with may_fail():  # if the loss rejects such labels, the accuracy is NaN
         trials = [batch_targets, *_draw_labels(batch_targets, targets)]
         axes = sorted({-1, 1 - scores.ndim})
         raised = [find_raised(outputs, labels, loss, axes) for labels in trials]
@@ -129,7 +129,9 @@ def find_raised(outputs: Any, labels: Any, loss: Any, axes: list[int]) -> dict[i
     else:
         outputs = copy.copy(outputs)
         object.__setattr__(outputs, "logits", scores)  # a dataclass may be frozen
-    (slopes,) = torch.autograd.grad(loss(outputs, map_tensors(torch.clone, labels)), leaf)
+    value, slopes = loss(outputs, map_tensors(torch.clone, labels)), torch.zeros_like(leaf)
+    if value.requires_grad:
+        (slopes,) = torch.autograd.grad(value, leaf, materialize_grads=True)
     raised = {}
     for axis in axes:
         least, classes = slopes.min(axis)

@@ -14,8 +14,8 @@ from asgrad.errors import describe_error
 from asgrad.problems.torch.checks.model_checks import perturb_zeros
 from asgrad.problems.torch.data.batch import get_tensors
 from asgrad.problems.torch.data.iterable import IterableShards
-from asgrad.problems.torch.evaluation import _has_class_weights
 from asgrad.problems.torch.global_rng import seed_global_rngs
+from asgrad.problems.torch.label_scoring import has_class_weights
 from asgrad.problems.torch.partitioned import PartitionedModule
 from asgrad.problems.torch.reproducibility import reproducible_settings
 
@@ -49,7 +49,7 @@ def probe_traits(problem: PartitionedModule) -> dict[str, str]:
     data, module, evaluation = problem._training, problem._module, problem._evaluation
     flags = {
         "random": problem._uses_global_rng,
-        "coupled": evaluation.ignored is not None,
+        "coupled": evaluation.scoring.ignored is not None,
         "ordered": isinstance(data, IterableShards),
         "augmented": problem._augment is not None,
         "rounded": module.autocast,
@@ -65,7 +65,7 @@ def probe_traits(problem: PartitionedModule) -> dict[str, str]:
     finally:
         module.release_model()
     size = np.diff(data.bounds).max()
-    is_reweighted = flags["coupled"] or _has_class_weights(module.loss)
+    is_reweighted = flags["coupled"] or has_class_weights(module.loss)
     is_one_loss = size <= evaluation.chunk_size or (is_reweighted and not problem._has_batch_norm)
     if is_one_loss and not 0 < problem.batch < size:  # every gradient is exactly that of f_i
         traits.pop("coupled", None)

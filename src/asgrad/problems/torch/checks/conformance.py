@@ -15,7 +15,7 @@ import math
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
@@ -29,6 +29,7 @@ from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.modules.copying import unwrap_compiled
 from asgrad.problems.torch.modules.flat_module import PREDICT, FlatModule, as_array
 from asgrad.problems.torch.modules.snapshot import ModuleSnapshot, assign, has_same_values
+from asgrad.problems.torch.trials import may_fail
 
 _UNREGISTERED = (
     "the module reaches its layers through a reference that cannot be copied (a global variable, a "
@@ -162,7 +163,8 @@ def _predict_reference(
     module: FlatModule, original: ModuleSnapshot, flat: torch.Tensor, batch: Batch
 ) -> list[torch.Tensor] | None:
     """Return the outputs of the user's module after `eval()`, or None if it fails in that mode."""
-    with _load_into_original(module, original, flat) as user, torch.no_grad(), suppress(Exception):
+    with _load_into_original(module, original, flat) as user, torch.no_grad(), may_fail():
+        # If this fails, so does `eval()` on a copy in the later probes.
         user.eval()
         values = _get_values(module, flat)
         module.isolates_eval |= not all(

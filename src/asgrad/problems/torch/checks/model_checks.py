@@ -21,6 +21,7 @@ from asgrad.problems.torch.data.batch import (
     iter_leaves,
     map_tensors,
 )
+from asgrad.problems.torch.data.merged_chunks import WithoutDropout
 from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.modules.copying import copy_module
 from asgrad.problems.torch.modules.embeddings import PureEmbeddings
@@ -31,6 +32,7 @@ from asgrad.problems.torch.modules.flat_module import (
     Buffers,
     FlatModule,
 )
+from asgrad.problems.torch.trials import may_fail
 
 _MODE_DEPENDENT_LAYERS = torch.nn.modules.dropout._DropoutNd, _BatchNorm
 NO_GRAD_MESSAGE = "not require grad"  # part of the error raised when autograd is disabled
@@ -38,8 +40,8 @@ _FAR_AHEAD = 1_000_000  # calls
 
 
 TARGETS_HINT = (
-    "; a module that computes its own loss, or a decoder, needs the targets among its "
-    'inputs: return (batch, batch["labels"]) from collate_fn'
+    "; a module that computes its own loss, or a decoder, needs the targets among its inputs: name "
+    'that argument of forward() labels, or return (batch, batch["labels"]) from collate_fn'
 )
 
 
@@ -211,8 +213,8 @@ def check_that_loss_is_a_mean(
 
     Class weights pass, as do BatchNorm (batch mean and variance are unchanged) and losses that
     couple samples, such as contrastive ones. For a stochastic module the outputs are duplicated
-    instead of the inputs. The check is skipped unless the batch consists of tensors with one row
-    per sample.
+    instead of the inputs, or else Dropout is turned off. The check is skipped unless the batch
+    consists of tensors with one row per sample.
     """
     for part in iter_leaves(batch):
         if not isinstance(part, torch.Tensor) or part.ndim == 0 or len(part) != n_rows:
@@ -229,6 +231,12 @@ def check_that_loss_is_a_mean(
         with module.autocast_context():
             return float(module.loss(pick(outputs, rows), targets))
 
+    def detect_despite_randomness() -> tuple[float, float] | None:
+        with may_fail():  # the outputs may have no row per sample, as a module's own loss has not
+            return _detect_sum(loss_from_outputs, indices, tolerance)
+        with WithoutDropout():
+            return _detect_sum(loss_from_inputs, indices, tolerance)
+
     with torch.no_grad():
         computed = module.losses(flat, *batch)[0], *module.frozen.values()
         is_low_precision = module.autocast or any(part.element_size() <= 2 for part in computed)
@@ -236,9 +244,8 @@ def check_that_loss_is_a_mean(
         if loss_from_inputs(indices) == loss_from_inputs(indices):
             sums = _detect_sum(loss_from_inputs, indices, tolerance)
         else:
-            outputs, sums = module.outputs(flat, batch.inputs), None
-            with suppress(Exception):  # outputs are not per sample, or couple samples
-                sums = _detect_sum(loss_from_outputs, indices, tolerance)
+            outputs = module.outputs(flat, batch.inputs)
+            sums = detect_despite_randomness()
     if sums:
         raise AsgradError(
             "TorchProblem: loss(module(inputs), targets) must be a mean over the batch, got "

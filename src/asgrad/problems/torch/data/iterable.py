@@ -14,7 +14,7 @@ import torch
 
 from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
-from asgrad.problems.torch.data.batch import Batch, DefaultCollate, as_batch, iter_arrays, to_device
+from asgrad.problems.torch.data.batch import Batch, as_batch, iter_arrays, to_device
 from asgrad.problems.torch.data.data_loading import read_data
 from asgrad.problems.torch.data.sample_sources import BatchBuffer, DatasetSource, collate_items
 from asgrad.problems.torch.data.shards import RunDraw, ShardedData
@@ -55,8 +55,8 @@ class IterableShards(ShardedData):
         One dataset per worker, or a single shared one.
     n_workers : int
         Number of workers.
-    collate : callable or None
-        User-defined collate function.
+    collate : callable
+        The user's collate function, or a `DefaultCollate`.
     arg_names : sequence of str
         Parameter names of the module's `forward`.
     n_evaluated : int or None
@@ -69,14 +69,13 @@ class IterableShards(ShardedData):
         self,
         data: list[Any],
         n_workers: int,
-        collate: Callable[[list], Any] | None,
+        collate: Callable[[list], Any],
         arg_names: Sequence[str],
         n_evaluated: int | None,
         seed: int,
     ):
         self._data, self._n_workers, self._seed = data, n_workers, seed
-        self._collate = DefaultCollate(arg_names) if collate is None else collate
-        self._given_collate = collate
+        self._collate = self._given_collate = collate
         self.follows_key = get_stored_preparation().get("seeded streams", True)
         self._arg_names = arg_names
         for dataset in data:

@@ -65,7 +65,7 @@ def load_state(module: torch.nn.Module, source: Any) -> None:
     if set(state) == trainable != {name for name, _ in module.named_parameters()}:
         state = {**expected, **state}  # adapters without their base model
     state = _add_tied_names(expected, state)
-    if list(state) == ["model"] and "model" not in expected:
+    if list(state) == ["model"] and "model" not in expected and torch.is_tensor(state["model"]):
         trained = [part for part in module.parameters() if part.requires_grad]
         if state["model"].numel() == sum(part.numel() for part in trained):
             torch.nn.utils.vector_to_parameters(state["model"].to(trained[0]), trained)

@@ -14,7 +14,8 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.gradients import GradientProblem
 from asgrad.problems.torch.resident.optimizer_parts import Build, OptimizerParts
-from asgrad.problems.torch.resident.resident_model import Tensors, is_out_of_memory
+from asgrad.problems.torch.resident.resident_model import Tensors
+from asgrad.problems.torch.trials import is_out_of_memory
 
 
 class ModuleOptimizer(OptimizerParts):

@@ -15,6 +15,7 @@ from asgrad.problems.base import is_diverged
 from asgrad.problems.torch.checks.change_detection import FIRST_CHECK
 from asgrad.problems.torch.gradients import GradientProblem
 from asgrad.problems.torch.modules.replica import MODIFIED
+from asgrad.problems.torch.trials import is_out_of_memory
 
 _CHECK_INTERVAL = 7  # gradients; a prime, so that the check rarely meets the same workers
 Tensors = list[torch.Tensor]
@@ -147,12 +148,3 @@ class ResidentModel:
 def join_pieces(pieces: Tensors, out: torch.Tensor) -> None:
     """Write the vector that consists of `pieces` to `out`, of shape (dim,)."""
     torch.cat([piece.reshape(-1) for piece in pieces], out=out)
-
-
-def is_out_of_memory(error: BaseException | None) -> bool:
-    """Return True if `error` or its cause says that a device is full. MPS has no class for it."""
-    if isinstance(error, RuntimeError) and "MPS backend out of memory" in str(error):
-        return True
-    return error is not None and (
-        isinstance(error, torch.OutOfMemoryError) or is_out_of_memory(error.__cause__)
-    )
