@@ -44,7 +44,7 @@ _WRAPPED = "__func__", "__self__", "func", "args", "keywords", "fget"
 
 def digest_code(root: object) -> dict[str, str]:
     """Return a hash for each of the user's functions and values that `root` can reach, by name."""
-    search, digest = _Search(), {}
+    search = _Search()
     search.describe(root, "")
     if graph := getattr(getattr(root, "method", None), "graph", None):  # held only by its name
         plugins = PLUGIN_CLASSES.get("asgrad.graphs", {})
@@ -52,6 +52,7 @@ def digest_code(root: object) -> dict[str, str]:
     while search.follow_members():
         pass
     hashes = sorted((name, _hash(sorted(texts))) for name, texts in search.texts.items())
+    digest: dict[str, str] = {}
     for variable, group in groupby(hashes, lambda entry: entry[0].partition("[")[0]):
         entries = dict(group)
         digest |= entries if len(entries) <= _MAX_ITEMS else {variable: _hash(entries)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 from bisect import bisect_left
 from functools import lru_cache
-from itertools import pairwise
+from itertools import zip_longest
 from types import CodeType
 from typing import Any
 
@@ -18,8 +18,9 @@ _CLASS_NOTES = "__firstlineno__", "__doc__"
 def list_instructions(code: CodeType) -> list[tuple[str, Any]]:
     """Return the operations and arguments of `code`, and then of the functions within it."""
     bytecode: Any = dis.Bytecode(code)
+    instructions: Any = list(bytecode)
     kept: list[tuple[int, str, Any]] = []
-    for each, following in pairwise([*bytecode, None]):
+    for each, following in zip_longest(instructions, instructions[1:]):
         is_note = each.argval in _CLASS_NOTES or (following and following.argval in _CLASS_NOTES)
         operation = each.opname.replace("_BORROW", "").replace("_CHECK", "")
         if "FAST" in operation and isinstance(each.argval, tuple):  # fused if they share a line
