@@ -105,7 +105,7 @@ def test_invalid_value_is_rejected(value):
 def test_condition_that_builds_links_combines_in_either_order():
     class Wire(ag.times.Condition):
         def add_to(self, clock, n_workers):
-            links = np.array([(1, 2, 0, 0, 0, -1, -1, np.inf)] * n_workers, LINK)
+            links = np.array([(1, 2, 0, 0, 0, -1, -1, np.inf, -1)] * n_workers, LINK)
             server = np.array([(0, 0, -1, -1, -1)] * 2, SERVER_LINK)
             return clock._replace(links=links, server=server)
 

@@ -132,3 +132,23 @@ def test_only_searches_with_changed_rules_are_marked(recipe, parameter, n_runs, 
     }
     corrections = MIGRATIONS[16][1](run)["asked"].get(CORRECTIONS, [])
     assert ["tuning_runs" in subject for subject in corrections] == [True] * is_marked
+
+
+@pytest.mark.parametrize(
+    ("words", "method", "clients", "unaffected"),
+    [
+        ("download", "pure+download", "", "diloco+download"),
+        ("download", "fedavg+download", "concurrency=2", "fedavg"),
+        ("early steps", "decoupled", "schedule=cosine", "streaming-diloco"),
+        ("fragment", "streaming-diloco+int8", "", "diloco+int8"),
+    ],
+)
+def test_learner_correction_marks_only_affected_runs(words, method, clients, unaffected):
+    def list_subjects(label):
+        identity = {"problems": {}, "times": LINKS, "clients": clients}
+        run = {"asked": {"methods": [label]}, "identity": identity, "panels": [{}]}
+        return MIGRATIONS[17][1](run)["asked"].get(CORRECTIONS, [])
+
+    (subject,) = list_subjects(method)
+    assert words in subject
+    assert not list_subjects(unaffected)

@@ -163,11 +163,11 @@ def test_thread_that_hangs_in_its_early_steps_is_replaced():
 @pytest.mark.slow
 def test_threads_overlap_with_a_torch_optimizer():
     torch = pytest.importorskip("torch")
+    from asgrad.problems.torch import TorchProblem
+
     data = torch.randn(64, 5), torch.randn(64, 1)
     module = torch.nn.Sequential(torch.nn.Linear(5, 4), torch.nn.Tanh(), torch.nn.Linear(4, 1))
-    problem = ag.problems.TorchProblem(
-        module, torch.nn.functional.mse_loss, data, n_workers=2, batch=4
-    )
+    problem = TorchProblem(module, torch.nn.functional.mse_loss, data, n_workers=2, batch=4)
     clients = ag.Clients(
         optimizer=lambda model, lr: torch.optim.AdamW(model.parameters(), lr),
         accumulate=2, schedule="cosine:length=200",
