@@ -4,6 +4,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.recipes.settings import list_untuned_parameters
 
 CENTERS = np.array([[3.0, -1.0], [-2.0, 5.0]])
 PROBLEM = ag.Problem(
@@ -106,3 +108,16 @@ def test_part_cannot_replace_the_work_of_a_named_recipe(recipe, message):
 )
 def test_parts_that_keep_the_work_are_accepted(recipe, n_gradients):
     assert ag.simulate(recipe, "fixed", n_workers=2, steps=1).jobs.work[0] == n_gradients
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("decoupled", []),
+        ("ddp", ["accumulate=1"]),
+        ("diloco", ["local_steps=10", "outer_momentum=0.9"]),
+        ("fedasync", ["local_steps=1"]),
+    ],
+)
+def test_untuned_parameters_are_those_that_the_recipe_accepts(name, expected):
+    assert list_untuned_parameters(parse_recipe("test", name), 4) == expected

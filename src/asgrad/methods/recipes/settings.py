@@ -130,18 +130,24 @@ def _read_part(
             continue
         elif not (is_known and explain_no_effect(recipe, original, name)):
             is_free = has_effect(recipe, original, name) and not _is_forced(recipe, original, name)
-            is_free &= _can_be_set(recipe, original, title)
             is_named = is_free and _is_main(original, name, value, n_workers)
+            title = _find_offered_title(recipe, original, title)
             settings[name] = Setting(value, source, title if is_named else "")
     if isinstance(part, AnyMethod) and not resolved and (text := part.defaults(n_workers)):
         settings["derived"] = Setting(f"({text})", DEFAULT)
     return settings
 
 
-def _can_be_set(recipe: Recipe, part: object, title: str) -> bool:
-    """Return False for a field of the method that its predefined recipe does not offer."""
-    is_of_preset = part is recipe.method and recipe.named is not None
-    return not is_of_preset or title.rpartition(".")[2] in get_parameter_names(recipe.named)
+def _find_offered_title(recipe: Recipe, part: object, title: str) -> str:
+    """Return the `title` of a default, or "" if the predefined recipe of `part` cannot set it."""
+    named = recipe.named
+    if named is None or not is_builtin(type(named)) or _find_in_preset(recipe, part) is None:
+        return title
+    name, offered = title.rpartition(".")[2], get_parameter_names(named)
+    if name == "momentum" and part is recipe.optimizer and "outer_momentum" in offered:
+        return "outer_momentum"
+    is_of_clients = part is recipe.work and name in ("n", "stepsize")  # see `client_names`
+    return title if name in offered or is_of_clients else ""
 
 
 def _ignores_steps(part: Any, n_workers: int) -> bool:
@@ -260,6 +266,8 @@ def _is_main(part: object, name: str, value: object, n_workers: int) -> bool:
 
     Those are switches, the numbers in effect, and a choice in the first field, such as a graph.
     """
+    if isinstance(part, Learner) and part.fragments == 1 and name in ("fragments", "strided"):
+        return False
     fields = get_parameter_names(part)
     if name in fields and is_default(get_marked(part, name)):
         return not isinstance(value, bool)  # the label states such a switch
