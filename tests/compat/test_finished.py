@@ -235,3 +235,12 @@ def test_given_length_that_a_label_omitted_is_told_from_the_default(name):
     resume = f"compare --resume {name} --methods pure+warm-up"
     assert "stored result" in get_messages(f"{resume}:length=1000")
     assert "lacks the method pure+warm-up" in get_error(resume)
+
+
+@for_each("comparison", "sweep", where=lambda sample: sample.name.endswith("-diloco"))
+def test_stored_diloco_keeps_its_ten_steps(name, entry):
+    added = "--seeds 3" if entry["kind"] == "comparison" else "--vary workers=4"
+    command(f"{COMMANDS[entry['kind']]} --resume {name} {added}")
+    paths = list(Path(name).rglob("diloco-seed*/jobs.parquet"))
+    assert len(paths) >= 3
+    assert {work for path in paths for work in read_table(path)["work"]} == {10}

@@ -50,6 +50,7 @@ from asgrad.methods.parts.work.local_options import (
     keeps_moments,
 )
 from asgrad.methods.recipes.base import PART_KINDS, Parts, Recipe
+from asgrad.methods.recipes.data_parallel import DataParallel
 from asgrad.methods.recipes.federated import FedProx
 from asgrad.methods.recipes.round_weights import weighs_state
 from asgrad.methods.recipes.tuned_parameter import get_parameter_names
@@ -219,6 +220,8 @@ def _find_replaced_work(recipe: Recipe) -> Iterator[tuple[str, str]]:
 def _find_replaced_rule(recipe: Recipe) -> Iterator[tuple[str, str]]:
     """Yield the correction or optimizer that defines a predefined recipe, if it is replaced."""
     if recipe.named is None or not is_builtin(type(recipe.named)):
+        return
+    if isinstance(recipe.named, DataParallel):  # any optimizer suits it
         return
     preset = recipe.named.build()
     for kind in ("correction", "optimizer"):

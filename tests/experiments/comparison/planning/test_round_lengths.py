@@ -134,7 +134,8 @@ def test_nothing_is_derived(method, options):
 def test_six_names_are_ranked_and_their_tuned_recipes_train():
     clients = ag.Clients(schedule="cosine:warm_up=5", clip=1.0)
     result = compare(NAMES, clients=clients)
-    rows = {line.split()[0]: line for line in str(result).splitlines() if line.startswith("  ")}
+    lines = [line for line in str(result).splitlines() if line.startswith("  ")]
+    rows = {line.split()[0]: line for line in reversed(lines)}  # those of the first block
     assert " steps " in rows["method"]
     assert "26 to 6" in rows["diloco"]
     assert "4 to 1" in rows["ddp"]
@@ -146,6 +147,21 @@ def test_six_names_are_ranked_and_their_tuned_recipes_train():
             run = ag.train(make_problem(), tuned.recipe, tuned.stepsize, **options)
             (ranked,) = result.runs("", tuned.method)
             np.testing.assert_allclose(run.model, ranked.models[:, 0], rtol=1e-12)
+
+
+def test_latex_omits_the_notes_on_tuning_and_bolds_no_tie():
+    """Too few tuning runs leave all methods unbeaten."""
+    with pytest.warns(ag.errors.AsgradWarning, match="several values are tuned"):
+        result = compare(["streaming-diloco", "decoupled"], seeds=3, until_time=100)
+    assert len(result.rankings[0].unbeaten) == 2
+    latex, markdown = result.to_latex(), result.to_markdown()
+    assert "asgrad's join" in markdown
+    assert "never wait also try 0.3" in markdown
+    for note in ("Not tuned", "Tuning runs per method", "Further tuning", "Bold"):
+        assert note not in latex
+    assert "Not tuned" in markdown
+    assert "Not tuned" in result.to_latex(verbose=True)
+    assert r"\textbf" not in latex
 
 
 def test_alone_gets_the_fastest_worker_without_links():

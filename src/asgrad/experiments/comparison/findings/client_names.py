@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from asgrad._base.settings import Component
+from asgrad.methods.recipes.round_length import STEPS
 
 CLIENT_RATE = "local_stepsize"
 _TITLES = {"stepsize": CLIENT_RATE, "n": "local_steps"}  # as in `fedavg`
@@ -29,7 +30,7 @@ def with_client_titles(components: list[Component]) -> list[Component]:
         changed = {
             name: setting._replace(title=_TITLES[name])
             for name, setting in part.settings.items()
-            if setting.title and name in _TITLES and _TITLES[name] not in taken
+            if setting.title not in ("", STEPS) and name in _TITLES and _TITLES[name] not in taken
         }
         return replace(part, settings=part.settings | changed)
 
