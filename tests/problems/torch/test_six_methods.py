@@ -46,10 +46,11 @@ def test_ddp_equals_a_loop_that_clips_the_mean_gradient(torch_steps):
 def test_six_names_are_ranked_by_perplexity():
     transformers = pytest.importorskip("transformers")
     sizes = {"vocab_size": 16, "n_positions": 8, "n_embd": 16, "n_layer": 2, "n_head": 2}
+    sizes |= {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}
     config = transformers.GPT2Config(**sizes, bos_token_id=None, eos_token_id=None)
     tokens = np.arange(2000) % 16
     problem = TorchProblem(
-        transformers.GPT2LMHeadModel(config).eval(), lambda outputs, labels: outputs.loss,
+        transformers.GPT2LMHeadModel(config), lambda outputs, labels: outputs.loss,
         TokenWindows(tokens[:1800], 8), test=TokenWindows(tokens[1800:], 8), n_workers=2, batch=4,
         evaluation_rows=16,
     )  # fmt: skip

@@ -9,6 +9,7 @@ import pytest
 import asgrad as ag
 from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.views.table import table_text
 
 # An exchange takes 12 s, and the workers need 1, 1, 2 and 4 s per gradient.
 TIMES = "fixed:1,1,2,4+links:latency=6"
@@ -139,7 +140,7 @@ def test_six_names_are_ranked_and_their_tuned_recipes_train():
     assert " steps " in rows["method"]
     assert "26 to 6" in rows["diloco"]
     assert "4 to 1" in rows["ddp"]
-    assert "server steps" in result.table(verbose=True)
+    assert "server steps" in table_text(result, verbose=True)
     for tuned in result.tuning.settings:
         assert not [text for text in tuned.untuned if "steps" in text or "overlap" in text]
         if tuned.method != "alone":
