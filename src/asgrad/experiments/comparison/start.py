@@ -79,11 +79,10 @@ def _select_probes(writer: ComparisonWriter, methods: Collection[str]) -> dict[s
     """Return the stored probes on which the saved runs of `methods` depend."""
     if not (methods and get_digests(writer.metadata)):
         return {}
-    others = tuple(
-        f"{m} in " for m, own in writer.digests.items() if m and own and m not in methods
-    )
+    # The probe of a built-in method stands for the problem.
+    kept = tuple(f"{m} in " for m, own in writer.digests.items() if m in methods or not own)
     probes = writer.metadata.get("probes", {})
-    return {name: probe for name, probe in probes.items() if not name.startswith(others)}
+    return {name: probe for name, probe in probes.items() if name.startswith(kept)}
 
 
 def start(
