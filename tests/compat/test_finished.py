@@ -58,6 +58,7 @@ def compare(entry, **changes):
     options = {"methods": entry["methods"], **entry["options"], **changes}
     if "score" in entry:
         options.setdefault("metric", SCORES[entry["score"]])
+        options.setdefault("ignore_changes", True)  # its release stored no digest of the score
     problem = options.pop("problem", None) or make_problem(**entry["problem"])
     return ag.compare(problem, "linear", options.pop("methods"), **options)
 
