@@ -91,7 +91,8 @@ def main() -> None:
         "the same as a hook": ((Hooked(n=4), *parts), 0.5),
     }
     print("recipe | CPU ns per parameter sent | models held")
-    with open_local_ray():
+    with open_local_ray() as (_, variables):
+        os.environ.update(variables)  # the workers of launch need the token
         _, overhead = _measure(recipes["streaming-diloco"][0], 100 * _N_LAYERS, 2)
         for name, (recipe, share) in recipes.items():
             seconds, n_bytes = _measure(recipe, args.size, args.exchanges)

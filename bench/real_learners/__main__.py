@@ -161,7 +161,8 @@ def main() -> None:
         os.execvp("unshare", ["unshare", "-rn", "sh", "-c", script, "sh", *command])
     link, n = Link(), args.gradients
     print("link | recipe | simulated s | real s | ratio | simulated MB | real MB | ratio")
-    with open_local_ray():
+    with open_local_ray() as (_, variables):
+        os.environ.update(variables)  # the workers of launch need the token
         for link_name in args.links:
             times = {}
             for name in args.recipes:
