@@ -66,7 +66,7 @@ class Link:
             device = os.open("/dev/net/tun", os.O_RDWR)
             fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH", name.encode(), _TUN_WITHOUT_HEADER))
             _ip(f"link set dev {name} mtu 65535 up")
-            _ip(f"route add 127.0.0.0/8 dev {name} table {table} rto_min 5s")
+            _ip(f"route add 127.0.0.0/8 dev {name} src 127.0.0.1 table {table} rto_min 5s")
             self._states.append(state := context.RawArray("d", [1e9, 0.0, 0.0]))
             context.Process(target=_carry, args=(device, state), daemon=True).start()
 
