@@ -153,7 +153,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.real_learners")
     parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=list(RECIPES))
     parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
-    parser.add_argument("--gradients", type=int, default=480)
+    parser.add_argument("--gradients", type=int, default=400)
     args = parser.parse_args()
     if not os.environ.get("BENCH_IN_NAMESPACE"):  # the link changes the routing
         os.environ["BENCH_IN_NAMESPACE"] = "1"
