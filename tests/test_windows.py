@@ -99,7 +99,7 @@ def test_a_copy_prints_any_character(encoding, text):
 def test_a_killed_copy_is_restarted_although_its_exit_code_is_that_of_an_error(monkeypatch):
     monkeypatch.setattr(script_copies, "_HAS_SIGNALS", False)
     monkeypatch.setattr(script_copies, "_MAX_RESTARTS", 1)
-    code = "from asgrad.serving.server.script_copies import mark_running; mark_running()\n"
+    code = "from asgrad.serving.running_marker import mark_running; mark_running()\n"
     code += "os._exit(1) if CASE == 'killed' else 1 / 0"  # taskkill /F also gives the code 1
     exit_codes, lines = run_copies(code, "error", "killed")
     assert exit_codes == {0: 1, 1: 1}

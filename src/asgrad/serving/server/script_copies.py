@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import secrets
 import subprocess
@@ -14,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from asgrad.serving.running_marker import MARKER_VARIABLE
 from asgrad.serving.server.copy_output import OutputRelay
 from asgrad.serving.server.orphan_guard import OrphanGuard
 
@@ -21,18 +21,6 @@ _MAX_RESTARTS = 3
 _TERMINATE_SECONDS = 5.0
 _HAS_SIGNALS = sys.platform != "win32"
 _FIRST_CRASH_CODE = 0xC0000000  # Windows reports a crash as an exit code from here on
-_MARKER_VARIABLE = "ASGRAD_RUNNING_FILE"
-
-
-def mark_running() -> None:
-    """In a copy that `launch` started on Windows, keep a file until Python exits by itself.
-
-    There a killed process has an ordinary exit code, often the 1 of an uncaught exception.
-    """
-    if path := os.environ.pop(_MARKER_VARIABLE, None):
-        with suppress(OSError):
-            Path(path).touch()
-            atexit.register(Path(path).unlink, missing_ok=True)
 
 
 class ScriptCopies:
@@ -149,7 +137,7 @@ class ScriptCopies:
         environment = self._environments[rank] | {"PYTHONIOENCODING": "utf-8:backslashreplace"}
         if not _HAS_SIGNALS:
             self._markers[rank].unlink(missing_ok=True)
-            environment[_MARKER_VARIABLE] = str(self._markers[rank])
+            environment[MARKER_VARIABLE] = str(self._markers[rank])
         process = subprocess.Popen(
             self._command,
             stdin=subprocess.DEVNULL,

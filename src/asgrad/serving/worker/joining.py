@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from asgrad._base.name_hints import explains_arguments
 from asgrad.errors import ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
 from asgrad.serving import messages
-from asgrad.serving.server.script_copies import mark_running
+from asgrad.serving.running_marker import mark_running
 from asgrad.serving.worker.standalone import StandaloneWorker, is_standalone
 from asgrad.serving.worker.state import JoinOptions
 from asgrad.serving.worker.worker import Worker
