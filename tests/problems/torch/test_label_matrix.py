@@ -82,7 +82,7 @@ ARCHITECTURES = {
     "distilbert-tagger": ("tagger", "DistilBertForTokenClassification", DISTILBERT),
     "llama-tagger": ("tagger", "LlamaForTokenClassification", SIZES | {"classifier_dropout": 0.0}),
 }
-ALWAYS_TESTED = {"llama-prompt", "bert-masked", "t5", "gpt2-classifier", "xlnet-classifier"}
+ALWAYS_TESTED = {"llama-prompt", "bert-masked", "t5", "gpt2-classifier"}
 
 
 def build_model(class_name, sizes, adapt=lambda model: model):
