@@ -171,6 +171,22 @@ def test_alone_gets_the_fastest_worker_without_links():
     assert set(trace.jobs.worker) == {0, 1, 2, 3}
 
 
+@pytest.mark.parametrize(
+    ("times", "tolerance"),
+    [("fixed:1,1.09,1.09,1.09", 0), ("exponential:1,2,2,4+per-gradient+links:latency=70", 0.1)],
+)
+def test_alone_does_not_get_the_mean_of_similar_workers(times, tolerance):
+    """The second budget has only seven rounds, which cannot tell the workers apart."""
+    plan = plan_for(["alone"], times)
+    assert plan.sized_times("", plan.recipes[0]).scale == pytest.approx(1, rel=tolerance)
+
+
+def test_short_budget_finds_the_speeds_of_random_times():
+    text = derive("diloco", "exponential:1,2,2,4+per-gradient+links:latency=70")
+    steps = [int(n) for n in text.removeprefix("job_steps=").split("/")]
+    np.testing.assert_allclose(steps, [100, 50, 50, 25], rtol=0.15)
+
+
 @pytest.mark.filterwarnings("ignore:compare. several values are tuned")
 def test_given_ten_steps_are_another_method(tmp_path):
     compare(["diloco"], out=tmp_path / "run")

@@ -18,6 +18,7 @@ from asgrad.trace import Trace
 _SPEED_ROUNDS, _EXCHANGE_ROUNDS = 1000, 100
 _MAX_JOBS = 100_000  # of one pilot, unless that leaves fewer than `_MIN_ROUNDS`
 _MIN_ROUNDS = 3
+_MAX_SEEDS = 100  # of the pilots that measure the speeds
 _MAX_STEPS = 1000  # of one job
 _SAME_SPEED = 1.1  # the ratio up to which a worker counts as one of the fastest
 _STANDARD_ERRORS = 3
@@ -31,14 +32,37 @@ def measure_pace(times: AnyTimes, n_workers: int, horizon: Horizon, seed: int) -
     """
     online = (part for part in times.components if getattr(part, "about", "") != Availability.about)
     times = parse_times("compare", tuple(online))
-    trace = _simulate_rounds(times, np.ones(n_workers, int), _SPEED_ROUNDS, horizon, seed)
-    seconds = _average_times(_tabulate_busy_times(trace))
+    table = _sample_times(times, n_workers, horizon, seed)
+    means = np.maximum(table.mean(axis=0), _MIN_SECONDS)
+    noise = _STANDARD_ERRORS * table.std(axis=0) / math.sqrt(len(table))
+    seconds = _merge_fastest(means, noise, _SAME_SPEED)
     # All workers now finish together, so that no slow one hides the link of a fast one.
     steps = np.clip(np.round(seconds.max() / seconds), 1, _MAX_STEPS).astype(int)
     trace = _simulate_rounds(times, steps, _EXCHANGE_ROUNDS, horizon, seed)
     waits = np.diff(trace.step_times, prepend=0) - _tabulate_busy_times(trace).max(axis=1)
     exchange = round(max(float(np.median(waits)), 0.0) / seconds.min(), 6) * seconds.min()
-    return Pace(seconds, exchange)
+    return Pace(seconds, exchange, float(_merge_fastest(means, noise, 1.0).min()))
+
+
+def _sample_times(times: AnyTimes, n_workers: int, horizon: Horizon, seed: int) -> np.ndarray:
+    """Return times per gradient, of shape (n_rounds, n_workers).
+
+    A run may have too few rounds to tell random times apart. The speeds may change after its end,
+    so further rounds come from further seeds.
+    """
+    n_rounds = _limit_rounds(_SPEED_ROUNDS, n_workers)
+    tables: list[np.ndarray] = []
+    while sum(map(len, tables)) < n_rounds and len(tables) < _MAX_SEEDS:
+        steps = np.ones(n_workers, int)
+        trace = _simulate_rounds(times, steps, n_rounds, horizon, seed + len(tables))
+        tables.append(_tabulate_busy_times(trace))
+        if len(tables) == 2 and np.array_equal(*tables, equal_nan=True):  # nothing is random
+            break
+    return np.concatenate(tables)
+
+
+def _limit_rounds(n_rounds: int, n_workers: int) -> int:
+    return min(n_rounds, max(_MAX_JOBS // n_workers, _MIN_ROUNDS))
 
 
 def _simulate_rounds(
@@ -46,9 +70,8 @@ def _simulate_rounds(
 ) -> Trace:
     """Return synchronous rounds within the time of a run, or else one round."""
     recipe, n_workers = (Sync(), Accumulation(tuple(steps.tolist()))), steps.size
-    n_rounds = min(n_rounds, max(_MAX_JOBS // n_workers, _MIN_ROUNDS))
     run = partial(simulate, recipe, times, n_workers=n_workers, seed=seed, force=True)
-    trace = run(**horizon.limits_within(steps=n_rounds))
+    trace = run(**horizon.limits_within(steps=_limit_rounds(n_rounds, n_workers)))
     return trace if trace.n_steps else run(steps=1)
 
 
@@ -61,10 +84,8 @@ def _tabulate_busy_times(trace: Trace) -> np.ndarray:
     return table
 
 
-def _average_times(table: np.ndarray) -> np.ndarray:
-    """Return each worker's mean time. Those that noise cannot tell from the fastest share one."""
-    seconds = np.maximum(table.mean(axis=0), _MIN_SECONDS)
-    noise = _STANDARD_ERRORS * table.std(axis=0) / math.sqrt(len(table))
-    is_fast = seconds - noise <= _SAME_SPEED * (seconds + noise).min()
+def _merge_fastest(seconds: np.ndarray, noise: np.ndarray, ratio: float) -> np.ndarray:
+    """Return `seconds` with one mean for those that may be within `ratio` of the shortest."""
+    is_fast = seconds - noise <= ratio * (seconds + noise).min()
     fastest = seconds[is_fast].mean()
     return np.where(is_fast, fastest, np.maximum(seconds, fastest))
