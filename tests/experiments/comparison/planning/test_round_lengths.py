@@ -88,6 +88,14 @@ def test_length_of_diloco_on_other_times(times, expected):
     assert derive("diloco", times) == f"job_steps={expected}"
 
 
+@pytest.mark.parametrize("limit", [{}, {"until_time": None, "jobs": 99, "target": 1.0}])
+def test_worker_that_never_finishes_does_not_count(limit):
+    times = "fixed:1/1/2/inf+links:latency=6"
+    assert derive("decoupled", times, **limit) == "job_steps=26"
+    assert derive(("pure", Plain()), times, **limit) == "job_steps=26/26/13/1"
+    assert derive(("pure", Plain()), times, make_problem("label"), **limit) == "job_steps=14"
+
+
 def test_limited_server_lengthens_the_rounds():
     """The server needs 4 s for the four uploads, and 4 s for the downloads, but these overlap."""
     length = int(derive("diloco", "fixed+links:size=1,server_bandwidth=1").partition("=")[2])

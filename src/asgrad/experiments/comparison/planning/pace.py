@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from functools import partial
 
 import numpy as np
 
 from asgrad.engine.simulation import simulate
 from asgrad.experiments.comparison.measuring.horizon import Horizon
-from asgrad.methods import Sync
+from asgrad.methods import MSync, Sync
 from asgrad.methods.parts.work import Accumulation
 from asgrad.methods.recipes.round_length import Pace
 from asgrad.times import AnyTimes, Availability, parse_times
@@ -23,6 +22,7 @@ _MAX_STEPS = 1000  # of one job
 _SAME_SPEED = 1.1  # the ratio up to which a worker counts as one of the fastest
 _STANDARD_ERRORS = 3
 _MIN_SECONDS = 1e-12  # a worker may take no time
+_FOREVER = 1e100  # a time limit that only a job of infinite duration reaches
 
 
 def measure_pace(times: AnyTimes, n_workers: int, horizon: Horizon, seed: int) -> Pace:
@@ -32,14 +32,15 @@ def measure_pace(times: AnyTimes, n_workers: int, horizon: Horizon, seed: int) -
     """
     online = (part for part in times.components if getattr(part, "about", "") != Availability.about)
     times = parse_times("compare", tuple(online))
-    table = _sample_times(times, n_workers, horizon, seed)
-    means = np.maximum(table.mean(axis=0), _MIN_SECONDS)
-    noise = _STANDARD_ERRORS * table.std(axis=0) / math.sqrt(len(table))
+    table = np.ma.masked_invalid(_sample_times(times, n_workers, horizon, seed))
+    means = np.maximum(table.mean(axis=0).filled(np.inf), _MIN_SECONDS)
+    noise = _STANDARD_ERRORS * (table.std(axis=0) / np.ma.sqrt(table.count(axis=0))).filled(0)
     seconds = _merge_fastest(means, noise, _SAME_SPEED)
     # All workers now finish together, so that no slow one hides the link of a fast one.
-    steps = np.clip(np.round(seconds.max() / seconds), 1, _MAX_STEPS).astype(int)
+    slowest = seconds[np.isfinite(seconds)].max()
+    steps = np.clip(np.round(slowest / seconds), 1, _MAX_STEPS).astype(int)
     trace = _simulate_rounds(times, steps, _EXCHANGE_ROUNDS, horizon, seed)
-    waits = np.diff(trace.step_times, prepend=0) - _tabulate_busy_times(trace).max(axis=1)
+    waits = np.diff(trace.step_times, prepend=0) - np.nanmax(_tabulate_busy_times(trace), axis=1)
     exchange = round(max(float(np.median(waits)), 0.0) / seconds.min(), 6) * seconds.min()
     return Pace(seconds, exchange, float(_merge_fastest(means, noise, 1.0).min()))
 
@@ -68,18 +69,24 @@ def _limit_rounds(n_rounds: int, n_workers: int) -> int:
 def _simulate_rounds(
     times: AnyTimes, steps: np.ndarray, n_rounds: int, horizon: Horizon, seed: int
 ) -> Trace:
-    """Return synchronous rounds within the time of a run, or else one round."""
-    recipe, n_workers = (Sync(), Accumulation(tuple(steps.tolist()))), steps.size
-    run = partial(simulate, recipe, times, n_workers=n_workers, seed=seed, force=True)
-    trace = run(**horizon.limits_within(steps=_limit_rounds(n_rounds, n_workers)))
-    return trace if trace.n_steps else run(steps=1)
+    """Return synchronous rounds within the time of a run, or else one round that can end."""
+    work, n_workers = Accumulation(tuple(steps.tolist())), steps.size
+    run = partial(simulate, times=times, n_workers=n_workers, seed=seed, force=True)
+    limits = horizon.limits_within(steps=_limit_rounds(n_rounds, n_workers))
+    trace = run((Sync(), work), **limits | {"until_time": horizon.until_time or _FOREVER})
+    if not trace.n_steps:
+        trace = run((Sync(), work), steps=1, until_time=_FOREVER)
+    if not trace.n_steps:  # without any finite job, `simulate` explains the error
+        n_finite = int(trace.jobs.delivered.sum())
+        trace = run((MSync(max(n_finite, 1)), work), steps=1)
+    return trace
 
 
 def _tabulate_busy_times(trace: Trace) -> np.ndarray:
-    """Return the seconds that each worker computed in each round, of shape (n_steps, n_workers)."""
+    """Return the seconds per round and worker, or NaN if that worker did not finish."""
     jobs, used = trace.jobs, trace.contributions.job
     busy = np.fmin(jobs.finish_time, jobs.arrival_time) - np.fmax(jobs.start_time, jobs.assign_time)
-    table = np.zeros((trace.n_steps, trace.n_workers))
+    table = np.full((trace.n_steps, trace.n_workers), np.nan)
     table[trace.contributions.first_step, jobs.worker[used]] = busy[used]
     return table
 
