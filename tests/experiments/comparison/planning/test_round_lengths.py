@@ -65,7 +65,8 @@ def compare(methods, times=TIMES, **options):
         ("streaming-diloco:fragments=4", "job_steps=52/52/24/12,overlap=12"),
         ("streaming-diloco:overlap=20", "job_steps=40/40/20/10"),
         (("diloco", ag.Clients(accumulate=2)), "job_steps=13/13/6/3"),
-        (("ddp", ag.Clients(accumulate=2)), "job_steps=4/4/2/2"),
+        (("ddp", ag.Clients(accumulate=2)), "job_steps=8/8/4/2"),  # one step of the slowest
+        (("diloco", ag.Clients(accumulate=16)), "job_steps=4/4/2/1"),
     ],
 )
 def test_length_follows_the_link_and_the_speeds(method, expected):
@@ -94,6 +95,12 @@ def test_worker_that_never_finishes_does_not_count(limit):
     assert derive("decoupled", times, **limit) == "job_steps=26"
     assert derive(("pure", Plain()), times, **limit) == "job_steps=26/26/13/1"
     assert derive(("pure", Plain()), times, make_problem("label"), **limit) == "job_steps=14"
+
+
+def test_only_synchronous_rounds_wait_for_an_extreme_straggler():
+    times = "fixed:1,1,1,2000"
+    assert derive("decoupled", times) == derive("async-diloco", times) == "job_steps=100"
+    assert derive("diloco", times) == "job_steps=2000/2000/2000/1"
 
 
 def test_limited_server_lengthens_the_rounds():
