@@ -27,6 +27,7 @@ import numpy as np
 
 from asgrad._base.catalog import PLUGIN_CLASSES
 from asgrad._base.component import RUNS
+from asgrad._base.contents import GENERATORS
 from asgrad._base.run_copies import is_installed
 from asgrad.experiments.comparison.running.instructions import list_instructions
 
@@ -242,7 +243,8 @@ class _Search:
         if "__wrapped__" in members:  # such as a cached or a compiled function
             return self.describe(members["__wrapped__"], name)
         package, is_layer = module.partition(".")[0], "_modules" in members
-        if name and package not in ("asgrad", "os"):  # `os.environ` differs between all jobs
+        # Runs advance a generator, if only in another process. `os.environ` differs between jobs.
+        if name and package not in ("asgrad", "os") and not isinstance(value, GENERATORS):
             with suppress(Exception):  # it is large, or holds a resource such as a file or a lock
                 (pickler := _StatePickler(self, name)).dump(value)
                 return _hash(pickler.file.getvalue())
