@@ -25,7 +25,7 @@ _HARMLESS = (
     "evaluation_batch fast_convolutions features full_gradient fused gradient gradient_norm header "
     "heterogeneity image_shape label local_gradient missing n_workers noise owner redraw_x0 "
     "regularization seed smoothness spectrum targets test test_loss torch_steps training x0 "
-    "fixed_buffers compile cuda_graphs"
+    "fixed_buffers compile cuda_graphs shifts_labels likelihood"
 )
 OPTIONS = {
     **dict.fromkeys(_HARMLESS.split(), ""),

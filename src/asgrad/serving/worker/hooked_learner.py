@@ -49,7 +49,8 @@ class HookedLearner(LoopLearner):
 
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
-        learner, outline, _ = self._settings
+        learner = self._settings.learner
+        outline: Any = self._settings.outline  # it has what the hooks read of a problem
         encoder, x = self._encoder, self._model.x
         self._jobs = EstimatorJobs(
             learner, outline, Packed(x[:0], x[:0], x[:0]), encoder, self._refuse_gradient,

@@ -31,7 +31,8 @@ class StreamingLearner(LoopLearner):
         super().__init__(*arguments)
         self._learner: Any = self._settings.learner._for_problem(self._settings.outline)
         fragments, dtype = self._learner._fragments, self._model.x.dtype.name
-        encoders = fit_to_fragments(self._encoder, fragments) or [None] * len(fragments)
+        encoders: list[Any] = fit_to_fragments(self._encoder, fragments)
+        encoders = encoders or [None] * len(fragments)
         self._encoders = [
             PayloadEncoder(encoder, fragment.size, dtype, self._worker, self._key)
             for encoder, fragment in zip(encoders, fragments, strict=True)
