@@ -5,6 +5,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.recipes.clients import apply_clients
 from asgrad.methods.recipes.settings import list_untuned_parameters
 
 CENTERS = np.array([[3.0, -1.0], [-2.0, 5.0]])
@@ -121,3 +122,10 @@ def test_parts_that_keep_the_work_are_accepted(recipe, n_gradients):
 )
 def test_untuned_parameters_are_those_that_the_recipe_accepts(name, expected):
     assert list_untuned_parameters(parse_recipe("test", name), 4) == expected
+
+
+@pytest.mark.parametrize("options", [{}, {"optimizer": "sgd", "momentum": 0.9}])
+def test_options_of_the_clients_are_not_listed_as_untuned(options):
+    clients = ag.Clients(clip=1.0, accumulate=2, **options)
+    recipe = apply_clients(parse_recipe("test", "alone"), clients)
+    assert list_untuned_parameters(recipe, 4) == []

@@ -16,7 +16,7 @@ from asgrad.methods.parts.work import Accumulation, ClipMean
 from asgrad.methods.parts.work.inner_schedule import parse_schedule, scale_durations
 from asgrad.methods.parts.work.local_options import ADAM_DECAY, check_optimizer
 from asgrad.methods.recipes.base import Recipe
-from asgrad.methods.recipes.data_parallel import DataParallel
+from asgrad.methods.recipes.data_parallel import Alone, DataParallel
 
 _OF_OPTIMIZER = {"optimizer", "momentum", "weight_decay", "adam_decay"}
 _MOVED = {*_OF_OPTIMIZER, "schedule", "clip", "accumulate"}
@@ -40,7 +40,9 @@ def move_to_server(recipe: Recipe, options: Mapping[str, Any]) -> Recipe:
         recipe = _set_part(recipe, "aggregator", ClipMean(threshold=options["clip"]))
     work = recipe.work
     if accumulate > 1 and isinstance(work, Accumulation) and is_default(get_marked(work, "n")):
-        recipe = replace(recipe, work=replace_keeping(work, n=DefaultInt(accumulate)))
+        # `compare` may derive a multiple of it, except for `alone`.
+        n = accumulate if isinstance(recipe.named, Alone) else DefaultInt(accumulate)
+        recipe = replace(recipe, work=replace_keeping(work, n=n))
     return recipe
 
 

@@ -8,11 +8,13 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._base.defaults import DefaultFloat, track_defaults
 from asgrad.errors import check_positive
 from asgrad.methods.parts.work.aggregator import Aggregator
 from asgrad.methods.parts.work.base import CLIP_EPSILON
 
 
+@track_defaults("threshold")
 @dataclass(frozen=True, kw_only=True)
 class ClipMean(Aggregator):
     """The server clips the direction of each step, as a data-parallel loop clips its mean gradient.
@@ -49,7 +51,7 @@ class ClipMean(Aggregator):
     Textbook rule. Deviations: none.
     """
 
-    threshold: float = 1.0
+    threshold: float = DefaultFloat(1.0)
 
     name: ClassVar[str] = "clip-mean"
     reference: ClassVar[str] = "textbook rule"
