@@ -81,6 +81,7 @@ def test_length_follows_the_link_and_the_speeds(method, expected):
         ("exponential:1+per-gradient", "2"),  # noise is no difference in speed
         (f"{TIMES}+outages:uptime=50,downtime=20", "26/26/13/6"),
         ("fixed+links:size=6,bandwidth=2", "14"),  # 3 s in each direction
+        ((ag.times.Fixed(), ag.times.Uplink(ag.times.Fixed(5))), "12"),
         ("fixed+links:latency=70", "100"),  # seven exchanges, and a tenth of the budget
         ("fixed+links:latency=900", "100"),  # not even one
     ],

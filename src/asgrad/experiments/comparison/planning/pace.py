@@ -11,7 +11,7 @@ from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.methods import MSync, Sync
 from asgrad.methods.parts.work import Accumulation
 from asgrad.methods.recipes.round_length import Pace
-from asgrad.times import AnyTimes, Availability, parse_times
+from asgrad.times import AnyTimes, Availability, Conditions
 from asgrad.trace import Trace
 
 _SPEED_ROUNDS, _EXCHANGE_ROUNDS = 1000, 100
@@ -30,8 +30,9 @@ def measure_pace(times: AnyTimes, n_workers: int, horizon: Horizon, seed: int) -
 
     Outages are left out, because they say nothing about the speed of a worker that is online.
     """
-    online = (part for part in times.components if getattr(part, "about", "") != Availability.about)
-    times = parse_times("compare", tuple(online))
+    if isinstance(times, Conditions):
+        online = tuple(part for part in times.conditions if part.about != Availability.about)
+        times = Conditions(times.times, online)
     table = np.ma.masked_invalid(_sample_times(times, n_workers, horizon, seed))
     means = np.maximum(table.mean(axis=0).filled(np.inf), _MIN_SECONDS)
     noise = _STANDARD_ERRORS * (table.std(axis=0) / np.ma.sqrt(table.count(axis=0))).filled(0)
