@@ -58,8 +58,8 @@ def _sample_times(times: AnyTimes, n_workers: int, horizon: Horizon, seed: int) 
         steps = np.ones(n_workers, int)
         trace = _simulate_rounds(times, steps, n_rounds, horizon, seed + len(tables))
         tables.append(_tabulate_busy_times(trace))
-        if len(tables) == 2 and np.array_equal(*tables, equal_nan=True):  # nothing is random
-            break
+        if len(tables) == 2 and np.array_equal(tables[0], tables[1], equal_nan=True):
+            break  # nothing is random
     return np.concatenate(tables)
 
 
