@@ -12,7 +12,7 @@ from asgrad.experiments.comparison.running.code_digest import digest_code
 from asgrad.experiments.comparison.running.code_record import list_changes
 
 HEADER = """
-import collections, dataclasses, fractions, functools, math, types
+import collections, dataclasses, enum, fractions, functools, math, types, typing
 import numpy as np
 import asgrad as ag
 
@@ -28,6 +28,34 @@ class Config:
     decay: int = {}
     title: str = "{}"
 def root(): return Config().decay
+"""
+PROXY = """
+class Proxy:
+    def __init__(self, **values): self._values = values
+    def __getattr__(self, name): return self._values[name]
+config = Proxy(decay=@@)
+def root(): return config.decay
+"""
+DISPATCH = """
+class Own:
+    kind = "linear"
+    def __call__(self): return getattr(self, f"_weigh_{self.kind}")()
+    def _weigh_linear(self): return @@
+root = Own()
+"""
+INHERITED_SLOT = """
+class First: __slots__ = ("decay",)
+class Second(First): __slots__ = ()
+config = Second()
+config.decay = @@
+def root(): return config.decay
+"""
+ENUM = """
+class Kind(enum.Enum):
+    LINEAR = 1
+    def weigh(self): return @@
+kind = Kind.LINEAR
+def root(): return kind.weigh()
 """
 
 
@@ -54,6 +82,14 @@ def is_edit(script, *parts):
         ("def root(a, b): return @@", "a - b", "b - a"),
         ("def f(x, k): return k\nroot = functools.partial(f, k=@@)", "1", "2"),
         ("a, b = @@\ndef root(): return a() - b()", "lambda: 1, lambda: 2", "lambda: 2, lambda: 1"),
+        ("root = functools.partial(Base(), k=@@)", "1", "2"),
+        ("root = functools.partial(Base().weigh, k=@@)", "1", "2"),
+        ("root = functools.partial(functools.cache(lambda k: k), k=@@)", "1", "2"),
+        ("class Own(typing.NamedTuple): k: int = @@\ndef root(): return Own().k", "1", "2"),
+        (PROXY, "1", "2"),
+        (DISPATCH, "1", "2"),
+        (INHERITED_SLOT, "1", "2"),
+        (ENUM, "1", "2"),
         (READ, "{1: 0.5, 2: 0.1}", "{2: 0.1, 1: 0.5}"),
         (READ, "np.zeros((2, 3))", "np.zeros((3, 2))"),
         (READ, "np.mean", "np.median"),
@@ -86,6 +122,13 @@ def test_edit_is_noticed(script, old, new):
 def test_edit_outside_of_runs_is_ignored(script, old, new, monkeypatch):
     monkeypatch.setenv("JOB", "0")
     assert not is_edit(script, old, new)
+
+
+def test_distribution_counts_without_the_state_of_its_generator():
+    script = "import scipy.stats\nlaw = scipy.stats.expon(@@)\ndef root(): return law"
+    script += "\nlaw.random_state = np.random.default_rng()"
+    assert is_edit(script, "1", "2")
+    assert not is_edit(script, "1", "1")
 
 
 @pytest.mark.slow

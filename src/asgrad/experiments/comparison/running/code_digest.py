@@ -17,6 +17,7 @@ from enum import Enum
 from functools import cached_property, partial
 from hashlib import sha256
 from importlib.util import find_spec
+from inspect import unwrap
 from itertools import groupby
 from numbers import Number
 from pathlib import PurePath
@@ -79,6 +80,7 @@ class _Search:
         self._open: set[int] = set()
         self._globals: set[tuple[str, int]] = set()
         self._names: set[str] = set()
+        self._strings: set[str] = set()
         self._members: list[tuple[str, str, object]] = []
         """The owner, name and value of the members that no code has named so far."""
         self._for_libraries: list[object] = []
@@ -93,8 +95,10 @@ class _Search:
         """Record the members that the code has named by now; return True if there were any."""
         members, self._members = self._members, []
         reads_all, n_named = self._names & _READS_ALL, 0
+        parts = tuple(self._strings if "getattr" in reads_all else ())  # of a computed name
         for owner, name, value in members:
-            if name in self._names or (reads_all and not (name[0] == "_" or callable(value))):
+            is_named = name in self._names or name.endswith(parts) or name.startswith(parts)
+            if is_named or (reads_all and not (name[0] == "_" or callable(value))):
                 self.record(f"{owner}.{name}", value)
                 n_named += 1
             else:
@@ -108,6 +112,10 @@ class _Search:
 
     def describe(self, value: Any, name: str) -> str:
         """Return a text that is equal in all processes, and record what `value` refers to."""
+        if isinstance(value, Enum):
+            self.describe(type(value), "")  # it may have methods
+        elif isinstance(value, str) and name and value.isidentifier():
+            self._strings.add(value)
         if isinstance(value, _PLAIN):
             return repr(value) if name else ""
         if id(value) not in self._open:
@@ -127,8 +135,10 @@ class _Search:
             return describe(value, name)
         if _is_array(value):
             return name and f"{value.dtype} {tuple(value.shape)} {self._read_array(value, name)}"
-        if isinstance(value, partial) and isinstance(value.func, FunctionType):
-            name = name or (value.func.__name__ if _is_own(value.func) else "")
+        if isinstance(value, partial) and not name:
+            called = unwrap(getattr(value.func, "__func__", value.func))
+            called = called if isinstance(called, type | FunctionType) else type(called)
+            name = called.__name__ if _is_own(called) else ""
         if isinstance(value, _WRAPPERS):
             return str([self.describe(getattr(value, part, None), name) for part in _WRAPPED])
         return self._search_once(value, name)
@@ -219,11 +229,13 @@ class _Search:
         bases = getattr(definition, "__mro__", ())
         self.describe(bases, "")
         if value is not definition:
-            members |= {n: getattr(value, n, None) for n in getattr(definition, "__slots__", ())}
+            slots = [name for base in bases for name in getattr(base, "__slots__", ())]
+            members |= {name: getattr(value, name, None) for name in slots}
         elif bases:
             self.texts[owner].add(str([base.__name__ for base in definition.__bases__]))
             for name, field in members.get("__dataclass_fields__", {}).items():
                 self._members.append((owner, name, [field.default, field.default_factory]))
+            self._members += [(owner, *x) for x in members.get("_field_defaults", {}).items()]
         libraries = [base for base in bases if not _is_own(base)]
         for name, member in members.items():
             if name.startswith("__"):
@@ -274,7 +286,7 @@ class _StatePickler(pickle.Pickler):
         if self._n_items > 10 * _MAX_ITEMS or (is_buffer and memoryview(item).nbytes > _MAX_WHOLE):
             raise pickle.PicklingError
         is_described = isinstance(item, _PLAIN | set | frozenset | type | FunctionType | ModuleType)
-        if is_described or _is_array(item) or _is_own(type(item)):
+        if is_described or isinstance(item, GENERATORS) or _is_array(item) or _is_own(type(item)):
             return self._search.describe(item, self._name)
         return None
 
@@ -285,10 +297,11 @@ def _is_array(value: object) -> bool:
 
 def _list_members(value: object) -> dict[str, Any]:
     """Return the attributes of `value`, without those that depend on its earlier use."""
+    members = getattr(value, "__dict__", {})
     return {
         name: member
-        for name, member in getattr(value, "__dict__", {}).items()
-        if name not in (RUNS, "training" if hasattr(value, "_modules") else "")
+        for name, member in members.items()
+        if name not in (RUNS, "training" if "_modules" in members else "")
         and not isinstance(getattr(type(value), name, None), cached_property)
     }
 
