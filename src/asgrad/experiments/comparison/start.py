@@ -13,7 +13,7 @@ from asgrad.experiments.comparison.measuring.run_start import FEW_EVALUATIONS
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.running.backends import ReplayBackend
 from asgrad.experiments.comparison.running.code_record import keep_marks, mark_written
-from asgrad.experiments.comparison.running.edited_code import Edits
+from asgrad.experiments.comparison.running.edited_code import PROBED, Edits
 from asgrad.experiments.comparison.running.probes import find_changed_probes, record_probes
 from asgrad.experiments.comparison.running.simulation import center_grids, digest_traces
 from asgrad.experiments.comparison.running.smoothness import keep_smoothness
@@ -70,7 +70,7 @@ def check_resumed(
     if not (edits.changes or edits.ignores_all or writer.has_dropped_replays):
         for label in find_changed_probes(plan, _select_probes(writer, kept), traces):
             for method in [label] if writer.digests[label] else kept:  # else it is the problem
-                edits.add(method, [f"the first steps of {label}"])
+                edits.add(method, [PROBED + label])
     edited = {m for m in named if changes.get(m) or writer.list_changed_traces(played, m)}
     return Recomputation(named, edited & {*saved}, {*writer.recomputed})
 

@@ -132,7 +132,10 @@ def test_change_that_the_digest_cannot_see_is_noticed(tmp_path, error_line):
 
     path = tmp_path / "factor.txt"
     compare(1)
-    assert "the first steps of pure+Reads changed" in error_line(lambda: compare(0.5))
+    text = error_line(lambda: compare(0.5))
+    assert "the first steps of pure+Reads changed" in text
+    assert "ignore_changes=True" in text
+    compare(0.5, ignore_changes=True)
     compare(0.5, recompute="pure+Reads")
     compare(0.5)
 
