@@ -55,6 +55,11 @@ def as_numbers(outputs, labels):
     return F.binary_cross_entropy_with_logits(outputs.squeeze(1), labels.float())
 
 
+def squeezing(outputs, labels):
+    """It rejects a batch of one sample, whose output becomes a scalar."""
+    return F.binary_cross_entropy_with_logits(outputs.squeeze(), labels)
+
+
 WEIGHTED = nn.BCEWithLogitsLoss(pos_weight=torch.tensor(5.0))
 
 
@@ -64,6 +69,7 @@ WEIGHTED = nn.BCEWithLogitsLoss(pos_weight=torch.tensor(5.0))
         (net(1), nn.BCEWithLogitsLoss(), (-1, 1), 0.0),
         (net(1), WEIGHTED, (-1, 1), 0.0),
         (net(1), as_numbers, None, 0.0),
+        (net(1), squeezing, (-1,), 0.0),
         (Squashed(*net(1)), nn.BCELoss(), (-1,), 0.5),
         (net(1), nn.MSELoss(), (-1, 1), 0.5),
         (net(1), nn.SoftMarginLoss(), "signs", 0.0),
@@ -85,6 +91,27 @@ def test_binary_accuracy_threshold(module, loss, shape, threshold):
                 predicted = trained(torch.from_numpy(INPUTS[own])).numpy().reshape(-1) > threshold
             assert result.accuracy[-1, lane] == pytest.approx(np.mean(predicted == labels[own]))
         assert result.accuracy[-1, 1] > 0.8
+
+
+@pytest.mark.parametrize(
+    ("criterion", "threshold"), [(F.binary_cross_entropy_with_logits, 0.0), (F.mse_loss, 0.5)]
+)
+@pytest.mark.parametrize("is_own", [False, True])
+def test_binary_threshold_of_logits_in_a_dict(criterion, threshold, is_own):
+    class Classifier(nn.Sequential):
+        def forward(self, rows, labels=None):
+            logits = super().forward(rows)[:, 0]
+            return {"logits": logits, "loss": None if labels is None else criterion(logits, labels)}
+
+    def loss(outputs, labels):
+        return outputs["loss"] if is_own else criterion(outputs["logits"], labels)
+
+    module, rows = Classifier(*net(1)), torch.from_numpy(INPUTS)
+    with torch.no_grad():  # many outputs lie between the two thresholds
+        module[-1].bias += 0.25 - module(rows)["logits"].mean()
+        labels = (module(rows)["logits"] > threshold).float()
+    problem = TorchProblem(module, loss, (rows, labels), n_workers=1)
+    assert problem.accuracy(problem.x0) == pytest.approx(1)
 
 
 class Focal(nn.CrossEntropyLoss):

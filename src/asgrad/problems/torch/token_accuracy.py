@@ -10,7 +10,6 @@ tried as padding, and the result is checked on every evaluated batch.
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Sequence
 from itertools import product
@@ -20,7 +19,7 @@ import torch
 from torch import Tensor
 
 from asgrad.problems.torch.data.batch import map_tensors
-from asgrad.problems.torch.targets import IGNORE_INDEX, get_logits
+from asgrad.problems.torch.targets import IGNORE_INDEX, get_logits, replace_logits
 from asgrad.problems.torch.trials import may_fail
 
 _N_TRIAL_LABELS = 256
@@ -118,17 +117,7 @@ def find_raised(outputs: Any, labels: Any, loss: Any, axes: list[int]) -> dict[i
     """Return, for each axis, the class that the loss raises most at each position, or -1."""
     original = get_scores(outputs)
     leaf = torch.full_like(original, 0.5, requires_grad=True)  # also a valid probability
-    scores = leaf.clone()  # the loss may work in place
-    if isinstance(outputs, Tensor | tuple | list | dict):
-
-        def substitute(part: Tensor) -> Tensor:
-            is_same = part.shape == original.shape and part.data_ptr() == original.data_ptr()
-            return scores if is_same else part
-
-        outputs = map_tensors(substitute, outputs)
-    else:
-        outputs = copy.copy(outputs)
-        object.__setattr__(outputs, "logits", scores)  # a dataclass may be frozen
+    outputs = replace_logits(outputs, original, leaf.clone())  # the loss may work in place
     value, slopes = loss(outputs, map_tensors(torch.clone, labels)), torch.zeros_like(leaf)
     if value.requires_grad:
         (slopes,) = torch.autograd.grad(value, leaf, materialize_grads=True)
