@@ -286,6 +286,40 @@ def test_uint8_targets_are_scaled_for_outputs_in_a_tuple():
     assert loss(model(images / 255), images / 255).item() == get_loss(model, loss, (images, images))
 
 
+def test_uint8_targets_are_scaled_for_flat_outputs():
+    model, images = (
+        nn.Sequential(nn.Flatten(), nn.Linear(6, 6)),
+        (20 * INPUTS).byte().view(-1, 2, 3),
+    )
+    loss = lambda outputs, targets: mse_loss(outputs.view(-1, 2, 3), targets.float())  # noqa: E731
+    assert loss(model(images / 255), images / 255).item() == get_loss(model, loss, (images, images))
+
+
+def masked_by_hand(scores, targets):
+    return by_hand(scores, targets[0].where(targets[1], -100))
+
+
+def masked(scores, targets):
+    return plain(scores, targets[0].where(targets[1], -100))
+
+
+def with_gradient_penalty(scores, targets):  # it fails in the search for the likelihood
+    with torch.enable_grad():
+        leaf = scores.detach().requires_grad_()
+        torch.autograd.grad(masked(leaf, targets), leaf)
+    return masked(scores, targets)
+
+
+@pytest.mark.parametrize(
+    "losses",
+    [(masked_by_hand,), (masked, masked), (masked, masked_by_hand), (with_gradient_penalty,)],
+)
+def test_mask_among_the_targets_needs_no_likelihood(losses):
+    model, targets = Bigram(*losses), (LABELS, MASK)
+    expected = model(INPUTS, labels=targets)["loss"].item()
+    assert expected == get_loss(model, own, (INPUTS, targets), evaluation_batch=5)
+
+
 def test_lack_of_memory_in_a_trial_chooses_no_result():
     def loss(outputs, labels):
         if (labels == labels[0, 0]).all():
