@@ -10,6 +10,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 
 import asgrad as ag
+from asgrad.engine.replay.corrections import find_corrections
+from asgrad.methods.recipes import parse_recipe
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.problems.torch import TokenWindows, TorchProblem
 
@@ -348,6 +350,16 @@ def test_another_collate_fn_is_another_problem():
     assert "collate_texts" in difference(saved, describe(collate_texts))
     assert "n_hidden" in difference(bound, describe(partial(collate_answers, n_hidden=3)))
     assert "collate_texts" in difference(bound, describe(partial(collate_texts)))
+
+
+def test_only_unusual_shifts_are_named_as_corrected():
+    def is_named(model, **options):
+        problem = build(model, own, TokenWindows(TEXT, 6), **options)
+        return "shift of labels" in find_corrections("0.19.0", problem, parse_recipe("", "sync"))
+
+    assert not is_named(Bigram(), test=TokenWindows(TEXT.copy(), 6))
+    assert is_named(Bigram(), test=make_split(INPUTS))
+    assert is_named(Bigram(lambda scores, labels: by_hand(scores[:, :-1], labels[:, 1:])))
 
 
 def test_tokens_may_be_a_whole_float(error_line):

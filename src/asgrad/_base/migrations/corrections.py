@@ -37,6 +37,7 @@ CORRECTIONS = (
     Correction((0, 17), "link size", "the times of compressed messages on links with a size"),
     Correction((0, 19), "padding", "the weights of accumulated minibatches with padding"),
     Correction((0, 20), "augmented labels", "the labels that a module receives after augment"),
+    Correction((0, 20), "shifted labels", "the shift of labels for a fused loss or a test set"),
     Correction((0, 20), "early schedule", "the position of early steps in their schedule"),
     Correction((0, 20), "encoded fragments", "the encoding of fragments that hold zeros"),
     Correction((0, 20), "missed steps", "the time of a download that covers several steps"),
