@@ -17,6 +17,7 @@ from asgrad.experiments.comparison.running.edited_code import PROBED, Edits
 from asgrad.experiments.comparison.running.probes import find_changed_probes, record_probes
 from asgrad.experiments.comparison.running.simulation import center_grids, digest_traces
 from asgrad.experiments.comparison.running.smoothness import keep_smoothness
+from asgrad.experiments.comparison.running.stored_labels import check_stored_labels
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage.files import get_digests
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
@@ -67,6 +68,7 @@ def check_resumed(
         edits.add(method, changes.get(method, ()))
     if not edits.changes:
         writer.check(identity, played, kept)
+        check_stored_labels(plan, writer, traces, kept)
     if not (edits.changes or edits.ignores_all or writer.has_dropped_replays):
         for label in find_changed_probes(plan, _select_probes(writer, kept), traces):
             for method in [label] if writer.digests[label] else kept:  # else it is the problem
