@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.errors import AsgradWarning
 from asgrad.methods.recipes import parse_recipe
 from asgrad.methods.recipes.clients import apply_clients
 from asgrad.methods.recipes.settings import list_untuned_parameters
@@ -42,6 +43,17 @@ def test_ddp_clips_the_mean_gradient_and_follows_the_schedule(adam):
     factors = np.where(used < 8, (used + 1) / 8, 1 - (used - 8) / 16)
     expected = take_steps(0.3 * factors, counts=[3, 1], clip=1.5, adam=adam)
     np.testing.assert_allclose(run.model, expected, rtol=1e-12)
+    np.testing.assert_array_equal(ag.replay(run.trace, PROBLEM, 0.3).models[:, 0], run.model)
+
+
+def test_ddp_continues_with_min_workers():
+    """Worker 0 has the only gradients of the second step: three, where the mean worker has two."""
+    workers = ag.Virtual("fixed:1,3+away:workers=1,begins=4,ends=inf")
+    recipe = "ddp:accumulate=3/1,min_workers=1", ag.Clients(optimizer="sgd", clip=100.0)
+    with pytest.warns(AsgradWarning, match="without the data of worker 1"):
+        run = ag.train(PROBLEM, recipe, 0.3, workers=workers, steps=2)
+    x = take_steps([0.3], counts=[3, 1], clip=100, adam=False)
+    np.testing.assert_allclose(run.model, x - 0.3 * 1.5 * (x - CENTERS[0]), rtol=1e-12)
     np.testing.assert_array_equal(ag.replay(run.trace, PROBLEM, 0.3).models[:, 0], run.model)
 
 

@@ -63,6 +63,8 @@ class DDP(DataParallel):
     schedule : str or Schedule, optional
         A built-in schedule, whose durations count the gradients per worker. It thus spans the same
         work as the `schedule` of `Clients`, which sets it. The default length is that of the run.
+    min_workers : int >= 1, optional
+        Take each step with the workers that are online, and at least this many; see `Sync`.
 
     Notes
     -----
@@ -70,11 +72,16 @@ class DDP(DataParallel):
     recipe is the run's stepsize γ. Their `accumulate` is the default of this recipe's, and a
     derived value is a multiple of it.
 
+    If a step lacks some workers, its mean gradient is scaled by the mean `accumulate` of those that
+    are present over that of all workers.
+
     References
     ----------
     Textbook method. Deviations: an exchange does not overlap with the backward pass. It goes
     through the server, unless the links have `all_reduce`.
     """
+
+    min_workers: int | None = None
 
     name: ClassVar[str] = "ddp"
     reference: ClassVar[str] = "synchronous data-parallel AdamW"
@@ -82,7 +89,7 @@ class DDP(DataParallel):
 
     def build(self) -> Recipe:
         """Return synchronous Adam steps with the mean of the accumulated gradients."""
-        return Recipe(Sync(), work=self._make_work(), optimizer=Adam())
+        return Recipe(Sync(min_workers=self.min_workers), work=self._make_work(), optimizer=Adam())
 
 
 @dataclass(frozen=True)
