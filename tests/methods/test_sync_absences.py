@@ -96,6 +96,26 @@ def test_run_that_lacks_a_worker_names_the_option():
     assert run.status == "too few workers"
 
 
+def test_recipe_without_the_option_is_spelled_out():
+    options = {"workers": ag.Virtual("fixed:1/2/3+away:workers=2,begins=8,ends=inf"), "steps": 5}
+    with pytest.warns(AsgradWarning, match="With the recipe ") as caught:
+        ag.train(Targets(), "fedavg:local_steps=2", 1.0, **options)
+    recipe = str(caught[0].message).partition("With the recipe ")[2].partition(", ")[0]
+    with pytest.warns(AsgradWarning, match="without the data of worker 2"):
+        run = ag.train(Targets(), recipe, 1.0, **options)
+    x = 0.0
+    for mean_target in (1, 0.5, 0.5, 0.5, 0.5):
+        x = mean_target + 0.99**2 * (x - mean_target)
+    assert_allclose(run.model, x)
+
+
+def test_option_is_not_suggested_if_the_server_sums_the_workers_state():
+    with pytest.warns(AsgradWarning, match="worker 2") as caught:
+        run = ag.train(Targets(), "sync+dasha", 0.5, workers=ag.Virtual(GONE), steps=5)
+    assert run.status == "too few workers"
+    assert "min_workers" not in str(caught[0].message)
+
+
 @pytest.mark.parametrize("workers", [ag.Threads(), ag.Virtual("fixed")])
 def test_failing_worker_with_own_data_needs_the_option(workers):
     with pytest.raises(OSError, match="min_workers=2"):
