@@ -251,6 +251,14 @@ def test_tuned_recipe_leaves_its_inner_options_to_the_loop(recipe, label):
         assert text in describe_loop_settings(tuned)[0]
 
 
+def test_label_of_a_learner_that_never_waits_can_be_served():
+    class NeverIdle(Averaging):
+        pass
+
+    recipe = parse_served_recipe(("rounds:overlap=true", NeverIdle(overlap=None)))
+    assert parse_served_recipe(str(recipe.label)).work == NeverIdle(overlap=None)
+
+
 def test_settings_are_printed_before_a_worker_starts(tmp_path, capsys):
     recipe, options = "diloco:local_stepsize=0.002", server.UnsavedOptions()
     with server.open_server(tmp_path / "run", recipe, {"workers": 2}, False, options):

@@ -96,6 +96,7 @@ def _parse_arguments(kind: str, package: ModuleType, text: str, cls: type) -> di
     name, prefix = name.strip(), f"{kind} {short_repr(text)}"
     defaults = {field.name: field_default(field) for field in get_fields(cls)}
     strings = [field.name for field in get_fields(cls) if field.type in _TEXT_TYPES]
+    optional = [field.name for field in get_fields(cls) if "None" in str(field.type)]
     items = [item.strip() for item in split(arguments, ",") if item.strip()]
     if items and not defaults:
         hint = "" if dataclasses.is_dataclass(cls) else "; make the class a dataclass"
@@ -124,6 +125,8 @@ def _parse_arguments(kind: str, package: ModuleType, text: str, cls: type) -> di
             raise AsgradError(f"{prefix}: this label hides the text of {key}; pass the object.")
         if key in strings:
             values[key] = unquote(value)
+        elif key in optional and value == "None":  # as in the label of Learner(overlap=None)
+            values[key] = None
         # "sqrt" can be a scale or a time model. A nested spec takes all remaining parameters.
         elif dataclasses.is_dataclass(defaults[key]) and (
             value.partition(":")[0] in catalogue(package)
