@@ -1,6 +1,6 @@
 """How much the derived round lengths lose against the best ones, and whether they favor a method.
 
-Usage: python -m bench.round_lengths OUT [--first 2000] [--count 12]
+Usage: python -m bench.round_lengths OUT [--first 2000] [--count 15]
 
 Each number draws a setting (`settings.py`). For each method, `compare` tunes the rates and the
 momentum in 20 runs, at a quarter of the derived length to four times it. Around the best length,
@@ -79,7 +79,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("out", type=Path)
     parser.add_argument("--first", type=int, default=2000)
-    parser.add_argument("--count", type=int, default=12)
+    parser.add_argument("--count", type=int, default=15)
     arguments = parser.parse_args()
     arguments.out.mkdir(parents=True, exist_ok=True)
     warnings.simplefilter("ignore")

@@ -238,6 +238,24 @@ def test_unclear_likelihood_must_be_stated(model, loss, error_line):
     assert get_likelihood(make(likelihood=likelihood)) == pytest.approx(expected)
 
 
+class SelfLabeled(Bigram):
+    """Takes its labels from its inputs."""
+
+    def forward(self, input_ids):
+        return super().forward(input_ids[:, :-1], labels=input_ids[:, 1:])
+
+
+def test_auxiliary_call_of_a_module_without_labels_is_not_the_likelihood(error_line):
+    model = SelfLabeled(by_hand, lambda scores, labels: 0.3 * plain(scores, labels))
+    assert "likelihood=" in error_line(lambda: get_likelihood(build(model, own, (X, X[:, 1:]))))
+
+
+def test_small_penalty_of_a_module_without_labels_is_left_out():
+    model = SelfLabeled(plain, lambda scores, labels: 0.01 * z_loss(scores, labels))
+    expected = plain(model.table(X[:, :-1]), X[:, 1:]).item()
+    assert get_likelihood(build(model, own, (X, X[:, 1:]))) == pytest.approx(expected)
+
+
 def test_stated_likelihood_counts_the_tokens_of_a_hidden_mask():
     model = Bigram(lambda scores, targets: by_hand(scores, targets[0].where(targets[1], -100)))
     stated = lambda outputs, targets: (outputs["loss"], targets[1].sum())  # noqa: E731
