@@ -156,6 +156,25 @@ def make_study(config):
     return partial(ag.compare, problem, "linear", "pure", evaluations=8, **options)
 
 
+@pytest.mark.parametrize("target", [None, 1.5])
+def test_sweep_finds_its_default_target_again_with_the_runs_behind_it(target, tmp_path):
+    def run(rate, **options):
+        problem = ag.Problem(
+            gradient=lambda x: rate * (x - 1),
+            loss=lambda x: np.sum((x - 1) ** 2),
+            dim=2,
+            n_workers=3,
+        )
+        options |= {"stepsizes": [0.05], "until_time": 40, "evaluations": 10, "seeds": 1}
+        options |= {"vary": {"window": [0.2]}, "progress": False, "force": True}
+        return ag.sweep(problem, "linear", "sync", **options)
+
+    old = run(0.2, out=tmp_path / "run", target=target)
+    new = run(1, out=tmp_path / "run", resume=True, recompute="sync")
+    assert new.target == run(1, target=target).target
+    assert (new.target == old.target) == (target is not None)
+
+
 def test_checkpoint_survives_an_edit_and_is_not_reused_by_recompute(tmp_path, error_line):
     with save_at_every_step(n_saves=30), pytest.raises(Killed):
         make_study({"shift": 1})(out=tmp_path / "run")
