@@ -252,6 +252,7 @@ def test_outdated_run_is_returned_only_for_its_code(study, tmp_path, error_line)
         ({"recompute": "our"}, "ours"),
         ({"recompute": "ours", "resume": False}, "require resume"),
         ({"ignore_changes": True, "resume": False}, "require resume"),
+        ({"recompute": True}, "recompute must be a list of methods"),
         ({"ignore_changes": [3]}, "must be True or names"),
         ({"ignore_changes": ""}, "must be True or names"),
     ],

@@ -118,14 +118,13 @@ class _Search:
             self._strings.add(value)
         if isinstance(value, _PLAIN):
             return repr(value) if name else ""
+        text = ""
         if id(value) not in self._open:
             self._open.add(id(value))
-            try:
-                with suppress(Exception):  # an object may refuse to be read
-                    return self._describe(value, name)
-            finally:
-                self._open.remove(id(value))
-        return ""
+            with suppress(Exception):  # an object may refuse to be read
+                text = self._describe(value, name)
+            self._open.remove(id(value))
+        return text
 
     def _describe(self, value: Any, name: str) -> str:
         if isinstance(value, _DICTS | _SEQUENCES):
