@@ -1,6 +1,6 @@
 """`recompute` replaces the runs of some methods, and keeps those of the others."""
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -12,6 +12,7 @@ from asgrad._base.migrations.comparisons import CORRECTIONS
 from asgrad._runs.folder import read_run_json, write_metadata
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
+from asgrad.training.workers.ray.connection import connect
 from compat.stored_files import unchanged
 from support.short_jobs import Killed, assert_same_bits, run_in_short_jobs, save_at_every_step
 
@@ -281,6 +282,26 @@ def test_suite_recomputes_one_method(tmp_path, computed, error_line):
     assert set(computed) == {"sync+Scaled"}
     old, new = (result.settings["sync+Scaled", "equal-labels"] for result in (before, after))
     assert old.stepsize / 8 <= new.stepsize <= old.stepsize / 2
+
+
+@pytest.mark.long
+def test_point_that_runs_whole_on_ray_keeps_its_digests(tmp_path, error_line):
+    def run(weight):
+        class Mine(ag.Method):
+            def start(self, server):
+                server.assign(0)
+
+            def arrive(self, server, worker, read_step):
+                server.apply(weight=weight)
+                server.take_step()
+                server.assign(worker)
+
+        options = {"scenarios": "equal-labels", "resume": "auto", "progress": False, "on": "ray"}
+        return ag.suite([Mine()], out=tmp_path, **options)
+
+    with closing(connect(pytest.importorskip("ray"), "local", 2)):
+        run(1)
+        assert "weight changed" in error_line(lambda: run(2))
 
 
 def test_methods_of_loaded_runs(tmp_path, error_line):
