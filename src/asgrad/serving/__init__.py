@@ -8,7 +8,7 @@ share the protocol in `messages.py`. The callbacks of trainers build on `trainer
    pseudo-gradient and sends it. Under DDP, the other ranks mirror rank 0 (`group_worker.py`).
 3. `session.py` turns messages into arrivals, joins and departures, and stores the payloads for
    `verify`. `budget.py` and `stragglers.py` add a factor that workers apply before encoding.
-4. The server updates its model in place. `downloads.py` sends each worker the compressed
+4. The server updates its model in place. `Downloads` sends each worker the compressed
    differences that it lacks, or the whole model.
 
 Unequal data is handled by `data_difference.py`, `own_data.py` and `gradient_correction.py`, the

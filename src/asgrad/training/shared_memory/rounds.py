@@ -20,7 +20,7 @@ from asgrad.kernels.atomics import compare_and_swap, load_atomic, nanoseconds, s
 from asgrad.methods.memory.constants import NEVER
 from asgrad.problems.base import Problem
 from asgrad.problems.partitioned import PartitionedProblem
-from asgrad.training.missing_workers import has_shared_data
+from asgrad.problems.shared_data import has_shared_data
 from asgrad.training.shared_memory.buffers import (
     DRAW,
     DRAW_LIMIT,

@@ -94,9 +94,13 @@ def test_dasha_matches_loop(b):
     check(simulate(f"dasha:a=0.2,b={b}+top-k:k=3"), loops.dasha, 25, top_three, a=0.2, b=b)
 
 
-@pytest.mark.parametrize("part", catalogue(ag.work))
+@pytest.mark.parametrize("part", sorted(catalogue(ag.work).keys() - {"clip-mean"}))
 def test_page_rejects_a_part_that_would_replace_its_estimator(part, error_line):
     assert "replace the estimator of PAGE" in error_line(lambda: simulate(f"page+{part}"))
+
+
+def test_page_rejects_an_aggregator(error_line):
+    assert "both define the server" in error_line(lambda: simulate("page+clip-mean"))
 
 
 def test_dasha_derives_a_from_the_encoder(error_line):
