@@ -234,7 +234,7 @@ class _Search:
             self.texts[owner].add(str([base.__name__ for base in definition.__bases__]))
             for name, field in members.get("__dataclass_fields__", {}).items():
                 self._members.append((owner, name, [field.default, field.default_factory]))
-            self._members += [(owner, *x) for x in members.get("_field_defaults", {}).items()]
+            self._members += [(owner, n, x) for n, x in members.get("_field_defaults", {}).items()]
         libraries = [base for base in bases if not _is_own(base)]
         for name, member in members.items():
             if name.startswith("__"):
