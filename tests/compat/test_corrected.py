@@ -218,6 +218,7 @@ class TestOutdatedRunFromPython:
     def test_comparison(self, run, error_line):
         def compare(stepsizes):
             options = {"steps": 40, "seeds": 1, "evaluations": 2, "out": folder, "resume": True}
+            options["ignore_changes"] = run == "unused"  # its module is the user's code
             problem, recipes = arguments["problem"], [arguments["recipe"]]
             return ag.compare(problem, "linear", recipes, stepsizes=stepsizes, **options)
 
