@@ -70,6 +70,17 @@ def test_control_characters_do_not_reach_terminal(tmp_path):
     assert not set("\x1b\x07\x9b") & {c for r in results for c in r.stdout + r.stderr}
 
 
+def test_text_is_masked_after_ray_has_replaced_print(monkeypatch):
+    original = print
+
+    def safe_print(*arguments, **options):
+        original(*arguments, **options)
+
+    monkeypatch.setattr("builtins.print", safe_print)
+    monkeypatch.setattr("asgrad.__version__", "1\x1b[8m2")
+    assert asgrad("--version").stdout == "asgrad 1?[8m2\n"
+
+
 def test_printed_text_is_masked(monkeypatch):
     monkeypatch.setattr("asgrad.__version__", "1\r\x1b[8m2")
     assert asgrad("--version").stdout == "asgrad 1??[8m2\n"

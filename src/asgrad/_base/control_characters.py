@@ -38,6 +38,8 @@ class MaskedStream:
     def write(self, text: str) -> int:
         """Write `text` and return its length."""
         caller = sys._getframe().f_back  # None if the interpreter prints a traceback
+        while caller and caller.f_code.co_name == "safe_print":  # Ray puts it in place of `print`
+            caller = caller.f_back
         if caller is None or caller.f_globals.get("__name__", "").partition(".")[0] == "asgrad":
             return self._stream.write(mask_controls(text))
         return self._stream.write(re.sub(f"({_DISPLAY})|{_CONTROL}", lambda m: m[1] or "?", text))
