@@ -250,6 +250,12 @@ def test_auxiliary_call_of_a_module_without_labels_is_not_the_likelihood(error_l
     assert "likelihood=" in error_line(lambda: get_likelihood(build(model, own, (X, X[:, 1:]))))
 
 
+def test_auxiliary_call_of_an_own_loss_on_windows_is_not_the_likelihood(error_line):
+    model = Bigram(lambda scores, labels: by_hand(scores[:, :-1], labels[:, 1:]), shifting)
+    problem = build(model, own, TokenWindows(TEXT, 6))
+    assert "likelihood=" in error_line(lambda: get_likelihood(problem))
+
+
 def test_small_penalty_of_a_module_without_labels_is_left_out():
     model = SelfLabeled(plain, lambda scores, labels: 0.01 * z_loss(scores, labels))
     expected = plain(model.table(X[:, :-1]), X[:, 1:]).item()
