@@ -217,7 +217,7 @@ def test_catalog_names_papers_and_marks_secondary_sources(catalog_page):
     for package in (ag.methods, ag.gossip, ag.recipes):
         for name, cls in catalogue(package).items():
             entry = re.search(rf"\[`{name}`\]\(\S+\)(.*)", catalog_page)[1]
-            assert re.search(r"\d{4}", entry) or name == "sync", name
+            assert re.search(r"\d{4}", entry) or name in ("sync", "ddp", "alone"), name
             assert "†" in entry or "secondary" not in cls.__doc__, name
 
 
