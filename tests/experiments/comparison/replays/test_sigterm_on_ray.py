@@ -13,7 +13,11 @@ from support.waiting import wait_until
 
 pytest.importorskip("ray")
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.long,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"),
+]
 
 STUDY = """
 import os, time
