@@ -68,7 +68,8 @@ def list_values(cls, field):
 def find_silent_options(template, name, cls):
     """Return the options of `name` whose valid values all give one model, without a warning."""
     silent = []
-    for field in filter(lambda field: field.init, fields(cls)):
+    # `min_workers` needs outages; see test_sync_absences.py.
+    for field in filter(lambda field: field.init and field.name != "min_workers", fields(cls)):
         text = f"{name}:{field.name}={{}}{CONTEXT.get((name, field.name), '')}"
         specs = [template.format(text.format(value)) for value in list_values(cls, field)]
         reported = rf"({field.name}=|\+).* is ignored"  # the option, or a whole part
