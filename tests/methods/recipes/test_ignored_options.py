@@ -95,6 +95,7 @@ def test_options_of_methods_and_parts():
             silent += find_silent_options(method + "+{}", name, cls)
     assert silent == [
         "minibatch:distinct",  # it needs outages; see test_idle_pool.py
+        "pure+clip-mean:pseudo_gradient",  # an aggregator without steps sends plain gradients
         "pure+top-k:per_tensor",  # it needs several tensors; see test_top_k_per_tensor.py
     ]
 

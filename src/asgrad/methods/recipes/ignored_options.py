@@ -139,6 +139,8 @@ def _explain_idle(recipe: Recipe, component: Any, name: str) -> str:
             return "epochs is not set"
         case LocalSteps(stepsize_decay=1) | Scaffold(stepsize_decay=1), "decay_trips":
             return "stepsize_decay is 1"
+        case Learner(fragments=1), "strided":
+            return "fragments is 1"
         case Learner(), "optimizer" if type(component).optimizer != "sgd":
             return ""  # "sgd" then replaces the default
         case LocalSteps(), "optimizer" | "adam_decay" if not keeps_moments(component):

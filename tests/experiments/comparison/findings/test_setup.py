@@ -88,15 +88,17 @@ def test_different_recipes_of_the_catalog_have_different_records():
                 names = {n for n in names if getattr(changed, n) == getattr(component, n)}
         unvaried += [f"{cls.name}.{name}" for name in sorted(names)]
     # Their classes reject a change of these fields alone.
-    of_learners = "epochs", "momentum", "proximal", "pseudo_gradient"
+    of_learners = "momentum", "proximal", "pseudo_gradient"
     assert unvaried == [
         "ad-psgd.slack",
         "ad-psgd.weights",
         "fedasync.max_delay",
+        "clip-mean.adam_decay",
         "local-adam.adam_decay",
         "local-adam.optimizer",
         "local-steps.adam_decay",
-        *(f"{part}.{name}" for part in ("never-waiting", "streaming") for name in of_learners),
+        *(f"never-waiting.{name}" for name in ("epochs", "fragments", *of_learners)),
+        *(f"streaming.{name}" for name in ("epochs", *of_learners)),
         "streaming.stepsize_decay",
         "amsgrad.delay_rule",
     ]
